@@ -22,6 +22,17 @@
         tasks_from: preflight
   tags: [always]
 
+# Only an order tests the DNS provider's credentials, so it comes before all other changes.
+- name: Order the certificate by ACME
+  hosts: control_plane:proxies:computes
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Order the certificate by ACME, or end its renewal
+      ansible.builtin.import_role:
+        name: endpoint_certificate
+        tasks_from: acme
+
 - name: Prevent restarts by package updates
   hosts: storage_broker:safekeepers:pageservers:computes:control_plane:proxies:bucket_mirror:object_store
   become: true

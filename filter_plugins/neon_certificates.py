@@ -60,7 +60,8 @@ def private_authorities(
     for host in (*groups.get("proxies", []), *groups.get("computes", [])) if groups.get("control_plane") else ():
         variables = hostvars[host]
         zone = variables.get("endpoint_certificate_zone") or variables.get("neon_zone")
-        if zone and not any(variables.get(f"{kind}_file") for kind in _KINDS):
+        by_acme = variables.get("endpoint_certificate_acme_provider")
+        if zone and not by_acme and not any(variables.get(f"{kind}_file") for kind in _KINDS):
             directory = variables.get("endpoint_certificate_dir") or f"{secrets_dir}/certificates/{zone}"
             found.setdefault((directory, zone), []).extend((variables.get("__cluster_seen") or {}).get("chains", []))
     return [{"directory": directory, "zone": zone, "chains": chains} for (directory, zone), chains in found.items()]

@@ -42,6 +42,10 @@ def _faults(answers: Mapping[str, Any]) -> Iterator[str]:
         yield f"backups would go to the cluster's own bucket {bucket}, and be lost with it: name another bucket"
     if answers.get("ignores_backups"):
         yield "only a production inventory has backups: add -e production=true, or leave backups out"
+    if answers.get("ignores_acme"):
+        yield "acme_email and acme_variables need a DNS provider: add -e acme_provider=CODE, or leave them out"
+    if unset := answers.get("unset"):  # not quoted, because an operator may have typed a secret in the place of a name
+        yield f"{len(unset)} of the DNS provider's variables are not in the environment: export them, and give only their names"
     if not answers["has_keys"]:
         yield "the S3 keys are missing: answer the prompts, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
     if not vault.has_password():
@@ -51,7 +55,7 @@ def _faults(answers: Mapping[str, Any]) -> Iterator[str]:
         yield f"{dest} is not empty, and its secrets may be in use: choose another directory with -e dest=DIRECTORY"
 
 
-def new_vault(access_key: str, secret_key: str) -> str:
+def new_vault(access_key: str, secret_key: str, acme_environment: Mapping[str, str] | None = None) -> str:
     """The text of an encrypted file of variables. The keys are marked so that Ansible does not take them for templates."""
     text = (
         f"remote_storage_access_key: !unsafe {json.dumps(access_key.strip())}\n"
@@ -61,6 +65,9 @@ def new_vault(access_key: str, secret_key: str) -> str:
         "# Encrypts the bucket, which cannot be read without it. playbooks/rotate_root_key.yml changes it.\n"
         f'remote_storage_encryption_key: "{secrets.token_hex(32)}"\n'
     )
+    if acme_environment:
+        text += "# The DNS provider's credentials, for lego.\nendpoint_certificate_acme_environment:\n"
+        text += "".join(f"  {json.dumps(name)}: !unsafe {json.dumps(value)}\n" for name, value in acme_environment.items())
     return vault.encrypted(text.encode()).decode()
 
 

@@ -122,7 +122,10 @@ _OTHERS = (
     "neon-backup.service",
     "neon-backup-drill.timer",
     "neon-backup-drill.service",
+    "neon-acme-fetch.timer",
+    "neon-acme-fetch.service",
 )  # go with the last of ours
+_RENEWAL = ("neon-acme-renew.timer", "neon-acme-renew.service")  # go with the control plane, as the DNS credentials do
 _MESH = Path("/etc/wireguard/neon.conf")
 _MESH_RULES = ("5140", "5141")  # priorities of the rules of routing that neon_mesh makes
 _BUCKETS = ("object_store.service", "bucket_mirror.service")  # their data may be the only copy of everything
@@ -282,6 +285,15 @@ def stop(unit: str) -> None:
     shutil.move(UNITS / unit, REMOVED / unit)
 
 
+def end_renewal(config_dir: Path) -> None:
+    """Remove the renewal of an ACME certificate, with the DNS provider's credentials."""
+    for unit in _RENEWAL:
+        if (UNITS / unit).exists():
+            run("systemctl", "disable", "--now", unit)
+            (UNITS / unit).unlink()
+    (config_dir / "acme/settings.json").unlink(missing_ok=True)
+
+
 def release_postgres() -> None:
     """Let apt install security updates of the server again."""
     held = subprocess.check_output(["apt-mark", "showhold"], text=True).split()
@@ -317,6 +329,8 @@ def main() -> None:
     }
     try:
         if not module.check_mode:
+            if "control_plane.service" in going:
+                end_renewal(Path(p["config_dir"]))
             for unit in answer["units"]:
                 stop(unit)
             if last:  # else rules that were tried by a run that was cut off would give way to older ones

@@ -453,6 +453,8 @@ def firewall_rules(groups: Groups, hostvars: HostVars, host: str) -> list[dict[s
             allowed = list(users) + (["monitoring"] if port in _METRICS_PORTS or port.endswith("_http_port") else [])
             if port == "proxy_http_port" and floating_address(groups, hostvars, instance):
                 allowed.append("proxies")  # they ask each other for their readiness
+            if port == "control_plane_port" and hostvars[instance].get("endpoint_certificate_acme_provider"):
+                allowed += ["computes", "control_plane"]  # they copy the renewed certificate
             sources = {
                 address(hostvars, user)
                 for group in allowed

@@ -5,6 +5,7 @@
 #
 # It prompts for every value that -e does not set. The S3 keys may come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 # Last it asks whether the cluster is for production, unless -e has set the servers, the user, the zone and the bucket.
+# For production it offers a certificate by ACME. The DNS provider's credentials come from the environment.
 #
 # More: docs/start/three-servers.md
 
@@ -45,6 +46,10 @@
     __init_production: "{{ __init_production_answer in ['y', 'yes', 'true'] }}"
     __init_floating_address: "{{ floating_address | default(__init_asked_address.answer) | default('') }}"
     __init_backups: "{{ backups | default(__init_asked_backups.answer) | default('/var/backups/neon', true) }}"
+    __init_acme_provider: "{{ acme_provider | default(__init_asked_provider.answer) | default('') }}"
+    __init_acme_email: "{{ acme_email | default(__init_asked_email.answer) | default('') }}"
+    __init_acme_names: "{{ acme_variables | default(__init_asked_variables.answer) | default('') | neon_list }}"
+    __init_acme_environment: "{{ dict(__init_acme_names | zip(query('ansible.builtin.env', *__init_acme_names))) }}"
     ansible_python_interpreter: "{{ ansible_playbook_python }}"
   tasks:
     # A program that types the answers above and no more must come to its end.
@@ -67,6 +72,25 @@
       register: __init_asked_backups
       when: backups is not defined and __init_production and not __init_scripted
 
+    - name: Ask for the DNS provider
+      neon_question:
+        prompt: "For a certificate from Let's Encrypt, whose terms you then accept: lego's code of the DNS provider [none, after a minute]"
+        timeout_s: 60
+      register: __init_asked_provider
+      when: acme_provider is not defined and __init_production and not __init_scripted
+
+    - name: Ask for the email address
+      neon_question:
+        prompt: Your email address, for the ACME account
+      register: __init_asked_email
+      when: acme_email is not defined and __init_acme_provider is truthy and not __init_scripted
+
+    - name: Ask for the DNS provider's variables
+      neon_question:
+        prompt: The names of the environment variables that hold the provider's credentials, separated by commas
+      register: __init_asked_variables
+      when: acme_variables is not defined and __init_acme_provider is truthy and not __init_scripted
+
     - name: Validate the answers
       ansible.builtin.assert:
         that: __init_faults | length == 0
@@ -79,7 +103,11 @@
               'words': {'ssh_user': ssh_user, 'zone': zone, 's3_region': s3_region, 's3_bucket': s3_bucket},
               'variables': {'neon_zone': zone, 'remote_storage_endpoint': s3_endpoint, 'remote_storage_bucket': s3_bucket,
                             'proxy_floating_address': __init_floating_address},
-              'has_keys': __init_access_key | length > 0 and __init_secret_key | length > 0} | neon_init_faults }}
+              'unset': __init_acme_environment | dict2items | rejectattr('value') | map(attribute='key') | list,
+              'ignores_acme': __init_acme_provider is falsy and (acme_email is defined or acme_variables is defined),
+              'has_keys': __init_access_key | length > 0 and __init_secret_key | length > 0} | neon_init_faults
+             + {'control_plane': ['new']} | neon_acme_problems({'new': {'endpoint_certificate_acme_provider': __init_acme_provider,
+                                                                        'endpoint_certificate_acme_email': __init_acme_email}}) }}
 
     - name: Create the directories
       ansible.builtin.file:
@@ -89,7 +117,7 @@
 
     - name: Write the vault
       ansible.builtin.copy:
-        content: "{{ __init_access_key | neon_new_vault(__init_secret_key) }}"
+        content: "{{ __init_access_key | neon_new_vault(__init_secret_key, __init_acme_environment) }}"
         dest: "{{ __init_vault }}"
         mode: "0600"
         force: false

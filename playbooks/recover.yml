@@ -9,6 +9,7 @@
 #
 # Projects, branches, endpoints, passwords and connection strings are preserved. At the end it reports, for each branch, up to which LSN
 # it was recovered and up to which LSN commits are lost. Run it again to finish an interrupted run; it prints the same report.
+# With ACME it first orders a new certificate, so the CA and the DNS provider must be reachable.
 #
 # More: docs/operate/recover.md
 

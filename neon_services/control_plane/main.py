@@ -25,6 +25,7 @@ from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.api.refresh import keep_refreshing
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import PRELOAD_LIBRARIES, Services
+from neon_services.control_plane.certificate import OfferedCertificate
 from neon_services.control_plane.nodes.attachments import Attachments
 from neon_services.control_plane.nodes.client import NodeClient, Tokens
 from neon_services.control_plane.nodes.computes import Computes
@@ -247,7 +248,9 @@ async def _run(arguments: argparse.Namespace) -> int:
     diagnosis.mirror_url = arguments.mirror_url
     libraries = (*arguments.preload_libraries, *extensions.preloaded(arguments.extensions))
     services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits, libraries, usage, diagnosis)
-    server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover, provider), host, port)
+    certificate = OfferedCertificate()
+    REGISTRY.register(certificate)
+    server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover, provider, certificate), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
     work += [supervise("writing the audit log", audit_log.keep_writing), supervise("audit retention", audit_log.keep_pruning)]
     work += [supervise("repair of the control log", log_repair.run), supervise("audit repair", audit_log.keep_present)]
@@ -278,6 +281,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         work.append(supervise("repair of encryption keys", diagnosis.key_repair.run))
     if copy is not None:
         work.append(supervise("copying the control log to the disk", copy.run))
+        work.append(supervise("reading of the ACME certificate", partial(certificate.follow, arguments.state_dir)))
         diagnosis.disk = DiskWatch(arguments.state_dir)
         diagnosis.disk.start()
     if keys is not None:

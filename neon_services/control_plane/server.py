@@ -40,6 +40,7 @@ from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.api.sessions import SessionHandlers
 from neon_services.control_plane.api.snapshots import SnapshotHandlers
 from neon_services.control_plane.api.upgrade import UpgradeHandlers
+from neon_services.control_plane.certificate import OfferedCertificate
 from neon_services.control_plane.console.files import console_routes
 from neon_services.control_plane.idle_sessions import IdleSessions
 from neon_services.control_plane.import_api import ImportApi
@@ -63,7 +64,7 @@ _SCOPES = {
     "/v1/": Scope.PAGESERVER_API,
 }
 _HEALTH_READ_S = 0.25  # with the wait for nodes and the start of neon-admin, this stays below 2 s
-_OPEN = ("/status", "/metrics", "/console/")
+_OPEN = ("/status", "/metrics", "/console/", "/certificate")
 
 
 @route(role="member")
@@ -119,6 +120,7 @@ def make_server(
     audit_log: AuditLog | None = None,
     failover: Failover | None = None,
     provider: Provider | None = None,
+    certificate: OfferedCertificate | None = None,
 ) -> web.Application:
     """Everything on one port. Without keys nobody asks services for tokens."""
     application = make_application()
@@ -164,6 +166,7 @@ def make_server(
     application.router.add_get("/control/v1/health", health)
     application.router.add_get("/control/v1/diagnosis", diagnosis)
     application.router.add_get("/status", status)
+    application.router.add_get("/certificate", (certificate or OfferedCertificate()).serve)
     application.router.add_get("/control/v1/failover", waiting_failovers)
     return application
 

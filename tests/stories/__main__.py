@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from tests.stories import (
+    acme,
     alerts,
     backups,
     debian,
@@ -42,6 +43,7 @@ STORIES: dict[str, dict[str, Callable[..., None]]] = {
         majors,
         debian,
         secrets,
+        acme,
         disks,
         alerts,
         backups,

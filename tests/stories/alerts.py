@@ -30,6 +30,7 @@ _OF_ENDPOINTS = {
 }
 #: See backups.py for the first two. The others have only their unit tests.
 _OF_BACKUPS = {"BackupStale", "BackupDrillFails", "MirrorLags", "SourceNotFollowed", "SourceHoldsWal"}
+_OF_ACME = {"CertificateNotRenewed"}  #: see acme.py
 #: The window is short, so that the failovers of an earlier step leave it.
 _ONE_FAILOVER = "sed -i '/failovers_total/s/1h.*> 5/4m])) > 0/' /etc/prometheus/neon/alerts.yml; pkill -HUP -x prometheus"
 _BROKEN_POOLER = r"printf '#!/bin/sh\necho 1.24\n[ $1 = --version ]\n' | install /dev/stdin /usr/sbin/pgbouncer"
@@ -123,7 +124,7 @@ def break_storage(night: Night) -> None:
         spoil_disks(night, log)
         expect_silence(night)
     log.judge(night.cluster)
-    night.expect_seen(_ALERTS - _OF_ENDPOINTS - _OF_BACKUPS - {"SafekeepersDiverged"})
+    night.expect_seen(_ALERTS - _OF_ENDPOINTS - _OF_BACKUPS - _OF_ACME - {"SafekeepersDiverged"})
 
 
 def break_endpoints(night: Night) -> None:

@@ -99,7 +99,7 @@ def deployed(name, more_answers):
 @contextmanager
 def in_production():
     def answers(cluster):
-        return {"for production": "yes", "IPv4 address": cluster.floating_address(), "backups go": ""}
+        return {"for production": "yes", "IPv4 address": cluster.floating_address(), "backups go": "", "DNS provider": ""}
 
     with deployed("three-servers", answers) as (cluster, first, _):
         expect_production(cluster)

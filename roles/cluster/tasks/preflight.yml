@@ -90,6 +90,7 @@
       {{ groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars, __cluster_runs, __cluster_keys | length == 0)
          + groups | neon_certificate_problems(hostvars) + groups | neon_postgres_problems(hostvars, __cluster_answers) + __cluster_secrets.faults
          + __cluster_wanted_projects | neon_project_problems([] if __cluster_is_new else __cluster_listed_projects)
+         + groups | neon_acme_problems(hostvars)
          + ([] if __cluster_runs else __cluster_mixed)
          + __cluster_answers | dict2items | rejectattr('value.skipped', 'defined') | items2dict | neon_faults(ansible_version.full, now().timestamp())
          + __cluster_outages.refused }}

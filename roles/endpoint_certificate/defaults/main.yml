@@ -9,3 +9,9 @@ endpoint_certificate_authority_key_file: ""
 endpoint_certificate_dir: "{{ cluster_secrets_dir }}/certificates/{{ endpoint_certificate_zone }}"
 # Who reads the files on this host.
 endpoint_certificate_user: "{{ cluster_proxy_user }}"
+# Or a certificate from a public CA, which the control planes order and renew by ACME: see docs/operate/acme.md.
+endpoint_certificate_acme_provider: ""
+endpoint_certificate_acme_email: ""
+endpoint_certificate_acme_environment: {}
+endpoint_certificate_acme_server: https://acme-v02.api.letsencrypt.org/directory
+endpoint_certificate_acme_extra_args: []

@@ -217,6 +217,15 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ humanize $value }} days"
           runbook_url: "{{ $externalURL }}/consoles/index.html#CertificateExpires"
+      - alert: CertificateNotRenewed # half of its life has passed, or a host lacks the newest one
+        expr: |
+          max(control_plane_acme_not_before_seconds + control_plane_acme_not_after_seconds) / 2 < time()
+          or tls_certificate_not_after_seconds{job=~"proxy|compute_agent"} < scalar(max(control_plane_acme_not_after_seconds))
+        for: 360m
+        labels: {severity: warning}
+        annotations:
+          summary: "The ACME certificate of {{ or $labels.instance `the cluster` }} has not been renewed"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#CertificateNotRenewed"
       - alert: TokensNotAsked
         expr: neon_tokens_asked == 0
         for: 15m

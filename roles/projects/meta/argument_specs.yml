@@ -97,6 +97,11 @@ argument_specs:
         description: Proxy address to put into connection strings while the zone has no DNS record.
         type: str
         default: ""
+      projects_sslrootcert:
+        description: >-
+          CA file for the saved connection strings, which then have C(sslmode=verify-full). With ACME it defaults to the control
+          node's file of trusted CAs, and otherwise it is empty.
+        type: str
       projects_verify_timeout_s:
         description: How long the first project may take to answer SQL, its first start included.
         type: int

@@ -38,7 +38,7 @@
 # Two files: asyncpg and others send parameters that they do not know to the server, which refuses libpq's timeouts.
 - name: Save the connection strings, with their password, to private files
   ansible.builtin.copy:
-    content: "{{ __projects_connection.uri }}{{ __projects_address }}{{ item.parameters }}\n"
+    content: "{{ __projects_connection.uri | replace('?sslmode=require', __projects_tls) }}{{ __projects_address }}{{ item.parameters }}\n"
     dest: "{{ projects_uri_file }}{{ item.suffix }}"
     mode: "0600"
   loop:

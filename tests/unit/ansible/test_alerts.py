@@ -158,6 +158,20 @@ FAULTS = {
         silent=2,
         fires=3,
     ),
+    "CertificateNotRenewed": Fault(
+        {
+            'control_plane_acme_not_before_seconds{instance="1"}': "-86400x400",
+            'control_plane_acme_not_after_seconds{instance="1"}': f"{86400 + 60}x400",
+            'control_plane_acme_not_before_seconds{instance="has an older one"}': "-172800x400",
+            'control_plane_acme_not_after_seconds{instance="has an older one"}': "60x400",
+            'tls_certificate_not_after_seconds{job="proxy", instance="current"}': f"{86400 + 60}x400",
+            'tls_certificate_not_after_seconds{job="compute_agent", instance="behind"}': "_ 60x400",
+            'tls_certificate_not_after_seconds{job="safekeeper", instance="has another"}': "60x400",
+        },
+        silent=360,
+        fires=361,
+        times=2,
+    ),
     "TokensNotAsked": Fault({'neon_tokens_asked{instance="1"}': "1 0x20"}, silent=15, fires=16),
     "TaskKeepsFailing": Fault({'neon_background_task_failures_total{task="x"}': "0x10 1+1x20"}, silent=14, fires=25),
 }

@@ -116,7 +116,11 @@ def test_calls_for_release_0_4_get_its_inventory_on_a_terminal(shell, tmp_path, 
     ("options", "answers"),
     [
         (f"{SCRIPTED} -e production=true -e floating_address=192.0.2.10 -e backups=s3://copies/neon 2>&1", None),
-        ("", FIRST_PROMPTS | {"production": "Yes", "IPv4 address": "192.0.2.10", "backups go": "s3://copies/neon"}),
+        (
+            "",
+            FIRST_PROMPTS
+            | {"production": "Yes", "IPv4 address": "192.0.2.10", "backups go": "s3://copies/neon", "DNS provider": ""},
+        ),
     ],
 )
 def test_init_writes_a_production_inventory(shell, tmp_path, options, answers):
@@ -185,6 +189,37 @@ def test_the_manuals_mirror_fits_the_production_inventory(shell, production, tmp
     asked = "[groups | neon_problems(hostvars), remote_storage_bucket]"
     debug = f"ansible mirror.example.org -i {hosts.parent} --vault-password-file $PASSWORD -m debug -a 'msg={{{{ {asked} }}}}'"
     assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [[], "my-neon-bucket"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("prompted", [False, True])
+def test_init_offers_acme_and_keeps_the_credentials_in_the_vault(shell, tmp_path, prompted):
+    credentials = {"HTTPREQ_USERNAME": "operator", "HTTPREQ_PASSWORD": 'a "token" {{ with braces'}
+    email, names = "ops@example.org", ",".join(credentials)
+    if prompted:
+        answers = FIRST_PROMPTS | {"production": "yes", "IPv4 address": "", "backups go": ""}
+        answers |= {"DNS provider": "httpreq", "ACME account": email, "separated by commas": names}
+        said = shell(INIT, tmp_path, answers=answers, **KEYS, **credentials)
+    else:
+        options = f"-e acme_provider=httpreq -e acme_email={email} -e acme_variables={names}"
+        said = shell(f"{INIT} {SCRIPTED} {options}", tmp_path, **KEYS, **credentials)
+    assert "with braces" not in said + "".join(path.read_text() for path in tmp_path.rglob("*") if path.is_file())
+    asked = (
+        "[groups | neon_misspelled(hostvars) + groups | neon_acme_problems(hostvars), endpoint_certificate_acme_provider,"
+        " endpoint_certificate_acme_email, endpoint_certificate_acme_environment]"
+    )
+    debug = (
+        f"ansible db-1.example.org -i {tmp_path}/inventory --vault-password-file $PASSWORD -m debug -a 'msg={{{{ {asked} }}}}'"
+    )
+    assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [[], "httpreq", email, credentials]
+
+
+@pytest.mark.long
+def test_init_refuses_incomplete_acme_answers(shell, tmp_path):
+    said = shell(f"{INIT} {SCRIPTED} -e acme_provider=Route53 -e acme_variables=a-typed-secret", tmp_path, status=2, **KEYS)
+    assert all(fault in said for fault in ("provider is 'Route53'", "email is ''", "not in the environment"))
+    assert "a-typed-secret" not in said and not list(tmp_path.iterdir())
+    assert "need a DNS provider" in shell(f"{INIT} {SCRIPTED} -e acme_email=ops@example.org", tmp_path, status=2, **KEYS)
 
 
 def test_the_settings_that_init_writes_are_those_of_the_clone():

@@ -17,6 +17,10 @@ neon_zone: db.example.org
 # .neon-secrets/certificates/db.example.org/ca-private.pem, which the first run writes into this inventory.
 # endpoint_certificate_authority_file: /etc/ssl/our-authority.pem
 # endpoint_certificate_authority_key_file: /etc/ssl/private/our-authority.key
+# Or a certificate from Let's Encrypt, which the cluster orders and renews: see docs/operate/acme.md.
+# endpoint_certificate_acme_provider: desec
+# endpoint_certificate_acme_email: ops@example.org
+# endpoint_certificate_acme_environment: {DESEC_TOKEN: "{{ vault_dns_token }}"}
 # Encrypts role passwords at rest: openssl rand -hex 32. Never change it, and keep a copy outside the cluster. The keys that sign
 # the services' authentication tokens are derived from it, too.
 control_plane_password_key: "{{ vault_password_key }}"
