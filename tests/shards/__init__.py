@@ -325,17 +325,12 @@ SHARDS = {
         "disks recover mirror safekeepers servers",
         "disks recover mirror-site mirror-wipe safekeepers servers",
     ),
-    "acme": _stories(
-        "roles/endpoint_certificate/ filter_plugins/neon_acme.py control_plane/certificate.py tests/support/pebble.py",
-        "acme",
-        "acme",
-    ),
     "scheduled-backups": _stories("roles/backup/ admin/backup/", "backups", "backups"),
     "runbooks": _stories(
         "roles/monitoring/ roles/tokens/ roles/endpoint_certificate/ roles/remote_storage/ playbooks/*port.yml admin/"
         " docs/operate/ *metrics.py ground/auth.py ground/reload.py",
-        "alerts runbooks secrets",
-        "runbooks-transfer alerts runbooks-hosts secrets-s3 secrets-tokens secrets-certificate",
+        "alerts runbooks secrets acme",
+        "runbooks-transfer alerts runbooks-hosts secrets-s3 secrets-tokens secrets-certificate acme",
     ),
 }
 PARTS = {part.name: part for shard in SHARDS.values() for part in shard.parts}

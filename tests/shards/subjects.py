@@ -21,6 +21,7 @@ SUBJECTS = {
     "published-clients": "docs/guides/",
     "published-clients-quick": "README.md",
     "cluster": "molecule/cluster/",
+    "story-acme": "roles/endpoint_certificate/*acme filter_plugins/neon_acme.py control_plane/certificate.py",
     "story-recover": "playbooks/recover.yml",
     "story-mirror-wipe": "roles/bucket_mirror/",
     "story-sessions": "playbooks/update_postgres.yml tests/stories/upgrade tests/stories/postgres tests/stories/pgbench",

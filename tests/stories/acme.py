@@ -19,6 +19,7 @@ NAME = "acme"
 _HOSTS = _WATCH, _LOST, _COMPUTE = "watch", "two", "three"
 _GROUPS = two_proxies(*_HOSTS) | {"control_plane": {_LOST: {}, _WATCH: {}}, "monitoring": {_WATCH: {}}}
 _SERVER_CA = Path("/etc/pebble-ca.pem")
+_SYSTEM_TRUST = "sslrootcert=/etc/ssl/certs/ca-certificates.crt"
 _LONG_S, _SHORT_S = 90 * 86400, 480
 _OFTEN = """
 for timer in /etc/systemd/system/neon-acme-*.timer; do
@@ -95,12 +96,14 @@ def deploy(cluster: Cluster, pebble: Pebble) -> None:
     for host in (_LOST, _WATCH):
         with pebble.server_ca.open("rb") as content:
             cluster.lab("exec", host, "--", "sh", "-c", f"cat > {_SERVER_CA}", stdin=content)
+    cluster.play_once("site.yml", "--check", "--tags", "endpoint_certificate")
     said = cluster.play_once("site.yml", fails_with="No service or certificate was changed: lego got no certificate")
     if "a-mistyped-token" in said or any("No such file" not in on(cluster, host, "ls /opt/neon") for host in _HOSTS):
         raise Failed("the refused run has shown the credential, or has gone on")
     cluster.variables["endpoint_certificate_acme_environment"] = right
     said = cluster.play_once("site.yml", "--diff") + cluster.play_once("site.yml")
-    if re.search(r"changed=[1-9]", said.rpartition("PLAY RECAP")[2]) or pebble.issued() != 1:
+    said += cluster.play_once("site.yml", "--limit", _COMPUTE, "--tags", "endpoint_certificate")
+    if re.search(r"changed=[1-9]", "".join(said.split("PLAY RECAP")[2:])) or pebble.issued() != 1:
         raise Failed(f"a second run has changed something, or the CA has issued {pebble.issued()} certificates")
     if TOKEN[:12] in said + "".join(on(cluster, host, "journalctl") for host in _HOSTS) or not verifies(cluster):
         raise Failed("a log has the credential, or a client cannot verify the certificate")
@@ -114,8 +117,12 @@ def switch_back_and_forth(cluster: Cluster, pebble: Pebble) -> None:
         cluster.play_once("site.yml", *tags)
         wait_until(lambda: verifies(cluster), "a certificate of the private CA", 120, interval=5)
         expect_no_acme(cluster, *_HOSTS)
-        variables |= {"endpoint_certificate_acme_provider": "httpreq", "projects_sslrootcert": str(pebble.roots)}
+        variables["endpoint_certificate_acme_provider"] = "httpreq"
+        del variables["projects_sslrootcert"]
         cluster.play_once("site.yml", *tags)
+        if _SYSTEM_TRUST not in (saved := cluster.connection.read_text()):
+            raise Failed("the saved connection string does not use the system's CAs")
+        cluster.connection.write_text(saved.replace(_SYSTEM_TRUST, f"sslrootcert={pebble.roots}"))  # which lack pebble's
         wait_until(lambda: verifies(cluster), "a certificate of the ACME CA", 120, interval=5)
 
 

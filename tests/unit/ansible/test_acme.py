@@ -120,5 +120,5 @@ def test_only_with_acme_do_compute_hosts_and_other_control_planes_reach_a_contro
 
 def test_a_cluster_with_acme_needs_no_private_ca(load: Any) -> None:
     authorities = load("filter_plugins/neon_certificates.py").private_authorities
-    assert authorities(GROUPS, dict.fromkeys("abc", {"neon_zone": "db.test"}), "secrets")
+    assert authorities(GROUPS, {host: {"neon_zone": "db.test"} for host in "abc"}, "secrets")
     assert not authorities(GROUPS, dict.fromkeys("abc", ACME | {"neon_zone": "db.test"}), "secrets")
