@@ -325,7 +325,7 @@ SHARDS = {
         "disks recover mirror safekeepers servers",
         "disks recover mirror-site mirror-wipe safekeepers servers",
     ),
-    "scheduled-backups": _stories("roles/backup/ admin/backup/", "backups", "backups"),
+    "scheduled-backups": _stories("roles/backup/ admin/backup/ */neon_outside", "backups outside", "backups outside"),
     "runbooks": _stories(
         "roles/monitoring/ roles/tokens/ roles/endpoint_certificate/ roles/remote_storage/ playbooks/*port.yml admin/"
         " docs/operate/ *metrics.py ground/auth.py ground/reload.py",
