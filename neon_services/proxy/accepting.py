@@ -25,6 +25,7 @@ ACCEPT_PAUSE_S = 0.2
 HEADER_TIMEOUT_S = 5.0
 MOST_WITHOUT_HEADER = 1024
 _IPV4_AS_IPV6 = "::ffff:"
+_IP_MINTTL = 21
 
 
 async def clients(listener: socket.socket) -> AsyncIterator[tuple[socket.socket, str]]:
@@ -36,6 +37,7 @@ async def clients(listener: socket.socket) -> AsyncIterator[tuple[socket.socket,
                 break
             client, address = listener.accept()
             client.setblocking(False)
+            client.setsockopt(socket.IPPROTO_IP, _IP_MINTTL, 0)  # a handshake may have overlapped ignore_new_clients
         except (ConnectionError, BlockingIOError):
             continue  # it left before its turn, or another process of this proxy has taken it
         except OSError as error:
@@ -50,6 +52,14 @@ def stop_accepting(listener: socket.socket) -> None:
     """Close it without cancelling its task, which may be busy with the handshakes of accepted clients."""
     asyncio.get_running_loop().remove_reader(listener)
     listener.close()
+
+
+def ignore_new_clients(listener: socket.socket) -> None:
+    """Their kernels repeat the request until it reaches the floating address's next holder. A refusal would be an error.
+
+    The listener demands a higher TTL than clients send. A socket filter would need privileges on recent kernels.
+    """
+    listener.setsockopt(socket.IPPROTO_IP, _IP_MINTTL, 255)
 
 
 async def accept_clients(listener: socket.socket, balancers: Networks, serve: Serve) -> None:

@@ -5,10 +5,7 @@ drain begins with the connections that have been quiet for long, and lowers that
 """
 
 import asyncio
-import ctypes
 import logging
-import socket
-import struct
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -22,9 +19,6 @@ REASON = "the proxy is stopping; connect again"
 GOODBYE = pgwire.error_response(f"terminating connection because {REASON}", "57P01", "FATAL")
 _STAGES = ((1.5, 0.75), (2.0, 0.02))  # up to which second of the drain, how long a connection must have been quiet
 _POLL_S = 0.05
-_SO_ATTACH_FILTER = 26
-# Classic BPF: load the TCP flags, and drop the packet if they have SYN.
-_DROP_SYN = ((0x30, 0, 0, 13), (0x45, 0, 1, 0x02), (0x06, 0, 0, 0), (0x06, 0, 0, 0xFFFFFFFF))
 
 
 class Drain:
@@ -53,9 +47,3 @@ class Drain:
             for close_if_idle in list(self._closers):
                 close_if_idle(quiet_s)
             await asyncio.sleep(_POLL_S)
-
-
-def ignore_new_clients(listener: socket.socket) -> None:
-    """Their kernels repeat the request until it reaches the address's next holder. A refusal would be an error."""
-    program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in _DROP_SYN))
-    listener.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(_DROP_SYN), ctypes.addressof(program)))

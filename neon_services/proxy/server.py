@@ -22,10 +22,10 @@ from neon_services.ground.http import json_response, make_application, serve_soc
 from neon_services.ground.reload import watch
 from neon_services.ground.supervision import supervise
 from neon_services.ground.tls import ServerTls
-from neon_services.proxy.accepting import HEADER_TIMEOUT_S, Networks, stop_accepting
+from neon_services.proxy.accepting import HEADER_TIMEOUT_S, Networks, ignore_new_clients, stop_accepting
 from neon_services.proxy.computes import Computes, LimitSettings
 from neon_services.proxy.control_plane import ControlPlane
-from neon_services.proxy.drain import Drain, ignore_new_clients
+from neon_services.proxy.drain import Drain
 from neon_services.proxy.floating import ConnectionLists
 from neon_services.proxy.floating_address import FloatingAddress
 from neon_services.proxy.https.api_forward import ApiPassing

@@ -1,0 +1,31 @@
+"""A listener that ignores new clients while the floating address moves."""
+
+import os
+import select
+import socket
+
+import pytest
+
+from neon_services.proxy.accepting import clients, ignore_new_clients
+
+_NOBODY = 65534
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "::ffff:127.0.0.1"])
+async def test_an_unprivileged_proxy_neither_accepts_nor_refuses_new_clients(host):
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.create_server((host, 0), family=family, dualstack_ipv6=":" in host) as listener, socket.socket() as late:
+        address, own = ("127.0.0.1", listener.getsockname()[1]), os.geteuid()
+        with socket.create_connection(address) as early:
+            os.seteuid(own or _NOBODY)
+            try:
+                ignore_new_clients(listener)
+            finally:
+                os.seteuid(own)
+            late.setblocking(False)
+            late.connect_ex(address)
+            with (await anext(clients(listener)))[0] as accepted:
+                early.sendall(b"query")
+                assert select.select([accepted], [], [], 30)[0]
+            # On loopback, a handshake or a refusal would be complete by now.
+            assert select.select([listener], [late], [], 0) == ([], [], [])
