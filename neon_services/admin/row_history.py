@@ -1,6 +1,8 @@
 """The commands that list, show and undo transactions, and compare data."""
 
 import json
+import os
+import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable
 from typing import Any
@@ -12,6 +14,17 @@ from neon_services.admin.progress import Progress
 from neon_services.ground.errors import NeonError
 
 _KINDS = ("inserted", "updated", "deleted")
+_UNDO_OPTIONS = (
+    "since",
+    "until",
+    "columns",
+    "except_columns",
+    "skip_conflicts",
+    "fire_triggers",
+    "apply",
+    "trial",
+    "in_batches",
+)
 
 
 def _ask(cluster: Cluster, arguments: Namespace, kind: str, **body: Any) -> Any:
@@ -21,10 +34,17 @@ def _ask(cluster: Cluster, arguments: Namespace, kind: str, **body: Any) -> Any:
     body |= {"role_name": arguments.role} if "role" in arguments else {}
     job, progress = cluster.control("POST", f"{path}/{kind}", body), Progress()
     shown = ""
-    while job["state"] == "running":
-        if job.get("progress", shown) != shown:
-            progress.step(printable(shown := job["progress"]))
-        job = cluster.control("GET", f"{path}/jobs/{job['id']}")
+    try:
+        while job["state"] == "running":
+            if job.get("progress", shown) != shown:
+                progress.step(printable(shown := job["progress"]))
+            job = cluster.control("GET", f"{path}/jobs/{job['id']}")
+    except KeyboardInterrupt:
+        if (job := cluster.control("DELETE", f"{path}/jobs/{job['id']}"))["state"] != "finished":
+            progress.step(
+                "Cancelled." + " Rows that were committed stay undone: run the command again for the rest." * ("apply" in body)
+            )
+            raise
     if job["state"] == "failed":
         raise NeonError(job["error"])
     return job["result"]
@@ -55,21 +75,52 @@ def _transactions(cluster: Cluster, arguments: Namespace) -> Result:
     return Result(rows, "" if rows else "No transaction has written there in this period.", notes=report["notes"])
 
 
-def _undo(cluster: Cluster, arguments: Namespace) -> Result | None:
-    """Only SQL goes to standard output, so that it can be saved or piped."""
-    options = {"skip_conflicts": arguments.skip_conflicts, "fire_triggers": arguments.fire_triggers}
-    report = _ask(cluster, arguments, "undo", transaction_id=arguments.id, **options)
-    rows = [{"table": one["table"], "conflict": one["reason"], **_images(one["row"], arguments)} for one in report["conflicts"]]
-    problem = "" if report.get("sql") else "there is no row that can be undone"
-    if "sql" not in report:
-        problem = f"{report['conflict_count']} rows have conflicts: resolve them, or leave them out with --skip-conflicts"
+def _conflict(one: Any, arguments: Namespace) -> dict[str, Any]:
+    images = one["row"] | {"present": one.get("present")}
     if arguments.json:
-        return Result(rows, report.get("sql", ""), [problem] * bool(problem), report["notes"])
-    if text := Result(rows, notes=report["notes"]).as_text():
+        return {"table": one["table"], "conflict": one["reason"], **images, "columns": one.get("columns", [])}
+    shown = _images(images, arguments)
+    reason = f"{', '.join(one['columns'])} changed since" if one.get("columns") else one["reason"]
+    return {
+        "table": one["table"],
+        "conflict": reason,
+        "old": shown["before"],
+        "mistaken": shown["after"],
+        "present": shown["present"],
+    }
+
+
+def _undone(table: Any) -> str:
+    columns = f" (columns {', '.join(table['columns'])})" * bool(table["columns"])
+    rest = {"undone": table["undone"], "already undone": table["already_undone"], "with conflicts": table["skipped"]}
+    return f"{_counts(table)}{columns}; {', '.join(f'{count} {what}' for what, count in rest.items() if count)}"
+
+
+def _undo(cluster: Cluster, arguments: Namespace) -> Result | None:
+    """Without --apply or --try, only SQL goes to standard output, so that it can be saved or piped."""
+    options = {"transaction_ids": arguments.id[1:], "transaction_id": next(iter(arguments.id), None)}
+    options |= {name: getattr(arguments, name) for name in _UNDO_OPTIONS}
+    is_live = arguments.apply or arguments.trial
+    options |= {"password": os.environ.get("PGPASSWORD")} if is_live else {}
+    report = _ask(cluster, arguments, "undo", **{name: value for name, value in options.items() if value})
+    rows, count = [_conflict(one, arguments) for one in report["conflicts"]], report["conflict_count"]
+    notes = report["notes"] + [f"{len(rows)} of {count} conflicts are listed: --limit shows up to 10000"] * (len(rows) < count)
+    problem = "" if report.get("sql") or (is_live and report["undo"]) else "there is no row that can be undone"
+    if ("applied_to" if is_live else "sql") not in report:
+        problem = f"{count} rows have conflicts: resolve them, or leave them out with --skip-conflicts"
+    if is_live and problem:
+        return Result(rows, "Nothing was changed.", [problem], notes)
+    if is_live:
+        done = f"Undid {sum(table['undone'] for table in report['undo'])} rows, and skipped {count},"
+        where = f"on the new branch {report['applied_to']}, which expires in a day" if arguments.trial else "on the branch"
+        return Result(rows, f"{done} {where}.", notes=[*map(_undone, report["undo"]), *notes])
+    if arguments.json:
+        return Result(rows, report.get("sql", ""), [problem] * bool(problem), notes)
+    if text := Result(rows, notes=notes).as_text():
         Progress().step(text)
     if problem:
         raise NeonError(problem)
-    print(report["sql"], end="")
+    sys.stdout.buffer.write(report["sql"].encode())  # the SQL declares UTF-8, whatever the locale is
     return None
 
 
@@ -86,7 +137,7 @@ def _show(cluster: Cluster, arguments: Namespace) -> Result:
 def add_commands(command: Callable[..., ArgumentParser]) -> None:
     listing = command("transactions", "list the largest transactions of a period, by default the last hour", _transactions)
     show = command("transaction", "show the rows that a transaction has changed", _show)
-    undo = command("undo", "print SQL that undoes a transaction; this changes nothing", _undo)
+    undo = command("undo", "print SQL that undoes transactions, or try or apply the undo", _undo)
     diff = command("diff-data", "compare the rows of two moments or two related branches", _diff)
     for sub in (listing, show, undo, diff):
         sub.add_argument("name", metavar="PROJECT", help="name or ID of the project")
@@ -96,11 +147,22 @@ def add_commands(command: Callable[..., ArgumentParser]) -> None:
         sub.add_argument("--limit", type=int, default=20, metavar="N", help="lines to show, of each table (default: 20)")
     for sub in (show, undo, diff):
         sub.add_argument("--role", help="whose rights apply (default: the database's owner)")
-    for sub in (show, undo):
-        sub.add_argument("id", metavar="ID", help="of the transaction, from the list")
-    for sub in (listing, diff):
+    show.add_argument("id", metavar="ID", help="of the transaction, from the list")
+    # With nargs="*", argparse would refuse IDs that follow an option.
+    undo.add_argument(
+        "id", metavar="ID", nargs="+", default=[], help="of transactions; or use --since and --table"
+    ).required = False
+    for sub in (listing, undo, diff):
         sub.add_argument("--since", metavar="MOMENT", help="a time such as 2026-12-17T15:00:00Z, or an LSN")
         sub.add_argument("--until", metavar="MOMENT", help="likewise (default: now)")
     diff.add_argument("--base", metavar="BRANCH", help="to compare with (default: the parent; with --since, the branch itself)")
     undo.add_argument("--skip-conflicts", action="store_true", help="leave out the rows that have conflicts")
     undo.add_argument("--fire-triggers", action="store_true", help="do not disable triggers during the undo")
+    columns: dict[str, Any] = {"action": "append", "default": [], "metavar": "[TABLE.]COLUMN"}
+    undo.add_argument("--column", dest="columns", **columns, help="undo only the updates of this column; may be repeated")
+    undo.add_argument(
+        "--except-column", dest="except_columns", **columns, help="keep this column as it is now; may be repeated"
+    )
+    undo.add_argument("--try", dest="trial", action="store_true", help="apply it to a new branch, and report what it did")
+    undo.add_argument("--apply", action="store_true", help="apply it; set PGPASSWORD if the role's password is not stored")
+    undo.add_argument("--in-batches", action="store_true", help="commit a few times a second, and skip conflicts")

@@ -3,19 +3,20 @@
 import asyncio
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, AsyncExitStack
 from dataclasses import dataclass
 
 import msgspec
 
 from neon_services.compute_agent.compute import Compute
 from neon_services.compute_agent.endpoint import Endpoint
+from neon_services.compute_agent.tunnel import tunnel
 from neon_services.compute_agent.upgrade import Upgrade
 from neon_services.compute_agent.wanted import Wanted
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError
 from neon_services.protocols.major_upgrade import Outcome
-from neon_services.protocols.row_history import JOB_PREFIX, REPORT_BYTES_MAX, REPORT_FILE, TIMEOUT_S
+from neon_services.protocols.row_history import JOB_PREFIX, LIVE_PORT, LIVE_TIMEOUT_S, REPORT_BYTES_MAX, REPORT_FILE, TIMEOUT_S
 
 _OF_PROJECT_MAX, _RUNNING_MAX = 2, 8
 _KEPT_S, _KEPT_BYTES = 600.0, 4 * REPORT_BYTES_MAX
@@ -26,7 +27,18 @@ class HistoryJob(Upgrade):
     report = b""
 
     async def read(self, wanted: Wanted) -> None:
-        await self._run("history job", wanted, TIMEOUT_S)
+        live = wanted.config["spec"]["history"].get("live")
+        async with AsyncExitStack() as self._stack:
+            await self._run("history job", wanted, LIVE_TIMEOUT_S if live else TIMEOUT_S)
+
+    async def _prepare(self, wanted: Wanted, reserved_units: float) -> None:
+        await super()._prepare(wanted, reserved_units)
+        if live := wanted.config["spec"]["history"].get("live"):
+            path = self._directory.path / f".s.PGSQL.{LIVE_PORT}"
+            await self._stack.enter_async_context(tunnel(path, self._directory.owner, live["host"], live["port"]))
+
+    def cancel(self) -> None:
+        self._interrupt()
 
     @property
     def progress(self) -> str:
@@ -79,10 +91,12 @@ class HistoryJobs:
             while sum(sizes.values()) > _KEPT_BYTES:
                 del self._entries[oldest := next(iter(sizes))], sizes[oldest]
 
-    async def status(self, job_id: str, owner: str) -> bytes:
+    async def status(self, job_id: str, owner: str, *, cancels: bool = False) -> bytes:
         """JSON, after a short wait for the end. The control plane validates the report. Raises ApiError."""
         if (entry := self._entries.get(job_id)) is None or entry.owner != owner or entry.task is None:
             raise ApiError(404, "this history job is unknown, or its result has expired: ask again")
+        if cancels and entry.job is not None and not entry.ended_at:
+            entry.job.cancel()
         if not (await asyncio.wait([entry.task], timeout=_WAIT_S))[0]:
             return msgspec.json.encode({"id": job_id, "state": "running", "progress": entry.job.progress if entry.job else ""})
         entry.task.result()

@@ -98,6 +98,7 @@ class HttpApi:
         router.add_post("/v1/endpoint/{endpoint_id}/copy", self._copy)
         router.add_post("/v1/endpoint/{endpoint_id}/history", self._history)
         router.add_get("/v1/endpoint/{endpoint_id}/history", self._history)
+        router.add_delete("/v1/endpoint/{endpoint_id}/history", self._history)
         router.add_post("/v1/endpoint/{endpoint_id}/follow", self._follow)
         router.add_get("/v1/endpoint/{endpoint_id}/schema", self._schema)
         router.add_post("/v1/endpoint/{endpoint_id}/collations", self._collations)
@@ -187,7 +188,8 @@ class HttpApi:
         job_id, owner = request.match_info["endpoint_id"], request.query.get("owner", "")
         if request.method == "POST":
             self._agent.history.start(job_id, owner, parse_wanted(await read_json_object(request)))
-        return web.Response(body=await self._agent.history.status(job_id, owner), content_type="application/json")
+        status = await self._agent.history.status(job_id, owner, cancels=request.method == "DELETE")
+        return web.Response(body=status, content_type="application/json")
 
     async def _copy(self, request: web.Request) -> web.Response:
         await self._agent.copy(request.match_info["endpoint_id"], parse_wanted(await read_json_object(request)))

@@ -10,7 +10,8 @@ from neon_services.ground.validation import about
 JOB_PREFIX = "history-"
 REPORT_FILE = "report.json"
 REPORT_BYTES_MAX = 64 << 20
-TIMEOUT_S = 900.0
+TIMEOUT_S, LIVE_TIMEOUT_S = 900.0, 6 * 3600.0
+LIVE_PORT = 1  #: in the name of the Unix socket in the job's directory, which the agent connects to ``Live``
 
 Row = dict[str, str | None]
 
@@ -35,10 +36,21 @@ class Stretch(Struct):
     end: int
 
 
+class Live(Struct):
+    """The primary to which the job applies an undo. It logs in as the order's role."""
+
+    branch: str
+    host: str
+    port: int
+    password: str
+    in_batches: bool = False
+
+
 class Order(Struct):
     """``spec.history``."""
 
-    kind: Literal["transactions", "transaction", "undo", "diff", "columns"]
+    #: "take_back" is an undo with the fields from ``commits`` on, which release 0.5.0 must refuse instead of ignoring them.
+    kind: Literal["transactions", "transaction", "undo", "take_back", "diff", "columns"]
     sources: dict[str, Source]
     before: Moment  #: for one transaction: the start of its commit record
     after: Moment  #: for one transaction: the present of its branch
@@ -53,6 +65,15 @@ class Order(Struct):
     skip_conflicts: bool = False
     fire_triggers: bool = False
     notes: list[str] = []
+    commits: list[tuple[int, int]] = []  #: xid and LSN, instead of ``xid``. With neither, an undo has the whole stretch.
+    columns: list[str] = []
+    except_columns: list[str] = []
+    live: Live | None = None
+
+    @property
+    def subject(self) -> str:
+        """What an undo takes back."""
+        return f"transaction {self.xid}" if self.xid else f"{len(self.commits)} transactions" if self.commits else "a period"
 
 
 class Counts(Struct):
@@ -87,16 +108,35 @@ class ChangedTable(Counts):
     pages_read: int = 0
 
 
+class UndoneTable(Counts):
+    """The rows that the mistake has inserted, updated and deleted, and what the undo does with them."""
+
+    columns: Annotated[dict[str, int], about("For each column, the updated rows in which it is restored.")] = {}
+    undone: int = 0
+    already_undone: int = 0
+    skipped: Annotated[int, about("For conflicts.")] = 0
+
+    @property
+    def total(self) -> int:
+        return self.inserted + self.updated + self.deleted
+
+
 class Conflict(Struct):
     table: str
     reason: str
-    row: RowChange
+    row: Annotated[RowChange, about("The old and the mistaken values.")]
+    present: Annotated[Row | None, about("The row that has this key now.")] = None
+    columns: Annotated[list[str], about("Those that have been changed since.")] = []
 
 
 class Report(Struct, omit_defaults=True):
     transactions: list[Transaction] | None = None
     tables: list[ChangedTable] | None = None
     notes: Annotated[list[str] | None, about("DDL, and all else that was not compared or cannot be undone.")] = None
+    undo: list[UndoneTable] | None = None
+    applied_to: Annotated[str | None, about("The branch on which the undo is committed. Absent if conflicts forbade that.")] = (
+        None
+    )
     conflict_count: int | None = None
     conflicts: Annotated[list[Conflict] | None, about("Up to the limit.")] = None
     sql: Annotated[str | None, about("The undo, as one transaction. Absent with conflicts; empty without rows.")] = None

@@ -15,6 +15,7 @@ from neon_services.control_plane.api.authorization import CALLER, require_use
 from neon_services.control_plane.api.branches import BranchHandlers, PastLsn, PastTime
 from neon_services.control_plane.api.middleware import read_body, read_time
 from neon_services.control_plane.api.services import Services
+from neon_services.control_plane.api.undo_login import UndoLogin
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import check_quota
 from neon_services.control_plane.nodes.history_jobs import HistoryJobs
@@ -50,9 +51,23 @@ class TransactionBody(_RowsBody, kw_only=True):
     transaction_id: Annotated[str, about("From the list.")]
 
 
-class UndoBody(TransactionBody, kw_only=True):
-    skip_conflicts: Annotated[bool, about("Leave out the rows with conflicts. Otherwise those prevent the SQL.")] = False
+class UndoBody(_RowsBody, kw_only=True):
+    """It names one transaction, several, or a period."""
+
+    transaction_id: Annotated[str | None, about("From the list.")] = None
+    transaction_ids: Annotated[list[str], msgspec.Meta(max_length=10_000), about("In any order.")] = []
+    since: Annotated[str | None, about("A time or an LSN. All later writes to the named tables are undone.")] = None
+    until: Annotated[str | None, about("Where that period ends. Defaults to now.")] = None
+    columns: Annotated[list[str], about("Undo only the updates of these, each as COLUMN or TABLE.COLUMN.")] = []
+    except_columns: Annotated[list[str], about("These keep their present values, and cause no conflict.")] = []
+    skip_conflicts: Annotated[bool, about("Leave out the rows with conflicts. Otherwise one of them prevents the undo.")] = (
+        False
+    )
     fire_triggers: Annotated[bool, about("Do not disable triggers, which only a table's owner can.")] = False
+    apply: Annotated[bool, about("Change the branch, instead of returning SQL.")] = False
+    trial: Annotated[bool, about("Apply it to a new branch that expires in a day, and skip conflicts there.")] = False
+    in_batches: Annotated[bool, about("Apply it in short transactions, and skip conflicts.")] = False
+    password: Annotated[str | None, about("Of the role, to apply an undo if the API does not reveal it.")] = None
 
 
 class DataDiffBody(_RowsBody):
@@ -93,6 +108,7 @@ class RowHistoryHandlers:
         return [
             *(web.post(f"{base}/{job.__name__}", wrap(job)) for job in jobs),
             web.get(f"{base}/jobs/{{job}}", wrap(self.status)),
+            web.delete(f"{base}/jobs/{{job}}", wrap(self.cancel)),
         ]
 
     def operator_routes(self) -> list[web.RouteDef]:
@@ -120,6 +136,11 @@ class RowHistoryHandlers:
         """
         return await history_jobs(self._services, request).status(request.match_info["job"])
 
+    @route(role="developer", returns=Status)
+    async def cancel(self, request: web.Request) -> dict[str, Any]:
+        """Cancel the caller's history job. What an undo has committed stays."""
+        return await history_jobs(self._services, request).status(request.match_info["job"], "DELETE")
+
     @route(role="developer", body=PeriodBody, returns=Status, errors=[423, 501])
     async def transactions(self, request: web.Request) -> dict[str, Any]:
         """List the largest transactions of a period."""
@@ -146,37 +167,63 @@ class RowHistoryHandlers:
     @route(role="developer", body=TransactionBody, returns=Status, errors=[423, 501])
     async def transaction(self, request: web.Request) -> dict[str, Any]:
         """Show the rows that a transaction has changed."""
-        return await self._of_transaction(request, await read_body(request, TransactionBody))
+        body, jobs = await read_body(request, TransactionBody), history_jobs(self._services, request)
+        return await self._start(request, jobs, body, await self._of_transactions(jobs, [body.transaction_id]))
 
-    @route(role="developer", body=UndoBody, returns=Status, errors=[423, 501])
+    @route(role="developer", body=UndoBody, returns=Status, errors=[412, 423, 501])
     async def undo(self, request: web.Request) -> dict[str, Any]:
-        """Get SQL that undoes a transaction, or its conflicts. This changes nothing."""
-        return await self._of_transaction(request, await read_body(request, UndoBody))
+        """Undo transactions: get the SQL and its conflicts, try it on a new branch, or apply it."""
+        body, jobs = await read_body(request, UndoBody), history_jobs(self._services, request)
+        ids = body.transaction_ids if body.transaction_id is None else [body.transaction_id, *body.transaction_ids]
+        if bool(ids) == bool(body.since) or (ids and body.until) or (body.since and not body.tables):
+            raise Refused(422, "name either transactions from the list, or a period by its start (since) and its tables")
+        if (body.apply and body.trial) or (body.in_batches and not (body.apply or body.trial)):
+            raise Refused(422, "either apply the undo or try it; batches need one of the two")
+        order = await (self._of_transactions(jobs, ids) if ids else self._of_period(jobs, body))
+        branch = jobs.state.project(jobs.project_id).branch(jobs.branch_id)
+        if (timeline := order.before.timeline) != branch.timeline:
+            last = max(lsn + 1 for _, lsn in order.commits or [(0, order.before.lsn)]) if ids else order.stretches[0].end
+            order.after = await jobs.end_of(branch.timeline)
+            between, _ = await jobs.between(Moment(timeline, last), order.after)
+            if any(one.timeline == timeline and one.start < last for one in between):
+                raise Refused(422, f"a restore has already removed this transaction from branch {branch.name}")
+        order.kind = "take_back" if not order.xid or body.columns or body.except_columns or body.apply or body.trial else "undo"
+        order.skip_conflicts, order.fire_triggers = body.skip_conflicts or body.trial or body.in_batches, body.fire_triggers
+        order.columns, order.except_columns = body.columns, body.except_columns
+        await self._complete(request, jobs, body, order)
+        if not (body.apply or body.trial):
+            return await jobs.start(order)
+        login = UndoLogin(self._services, request, order.role, body.password)
+        branch_id = await login.trial_branch(self._branches, jobs.branch_id) if body.trial else jobs.branch_id
+        order.live, host = await login.to(branch_id)
+        order.live.in_batches = body.in_batches
+        return await jobs.start(order, only_on=host)
 
-    async def _of_transaction(self, request: web.Request, body: TransactionBody) -> dict[str, Any]:
-        jobs = history_jobs(self._services, request)
+    async def _of_transactions(self, jobs: HistoryJobs, ids: list[str]) -> Order:
         project = jobs.state.project(jobs.project_id)
-        branch, parts = (
-            project.branch(jobs.branch_id),
-            re.fullmatch(r"([0-9]{1,10})-([0-9a-f]{6})-([0-9a-f]{1,15})", body.transaction_id.strip()),
-        )
-        timeline = next(
-            (i for i in (branch.timeline, *former_timelines(project, branch)) if parts and i.startswith(parts[2])), ""
-        )
-        if parts is None or not timeline or int(parts[1]) >> 32:
-            fix = "take its ID from the list, and name the branch on which it ran"
-            raise Refused(422, f"{body.transaction_id!r} is no transaction of branch {branch.name}: {fix}")
-        commit, end = Moment(timeline, int(parts[3], 16)), await jobs.end_of(timeline)
-        await self._services.timelines.point(jobs.state, project, timeline, format_lsn(Lsn(commit.lsn)), None)
-        order = Order("transaction", {}, commit, end, [Stretch(timeline, commit.lsn, end.lsn)], xid=int(parts[1]))
-        if isinstance(body, UndoBody):
-            order.kind, order.skip_conflicts, order.fire_triggers = "undo", body.skip_conflicts, body.fire_triggers
-            if timeline != branch.timeline:
-                order.after = await jobs.end_of(branch.timeline)
-                between, _ = await jobs.between(Moment(timeline, commit.lsn + 1), order.after)
-                if any(one.timeline == timeline and one.start <= commit.lsn for one in between):
-                    raise Refused(422, f"a restore has already removed this transaction from branch {branch.name}")
-        return await self._start(request, jobs, body, order)
+        branch, commits, timelines = project.branch(jobs.branch_id), set(), set()
+        known = (branch.timeline, *former_timelines(project, branch))
+        for text in ids:
+            parts = re.fullmatch(r"([0-9]{1,10})-([0-9a-f]{6})-([0-9a-f]{1,15})", text.strip())
+            timeline = next((i for i in known if parts and i.startswith(parts[2])), "")
+            if parts is None or not timeline or int(parts[1]) >> 32:
+                fix = "take its ID from the list, and name the branch on which it ran"
+                raise Refused(422, f"{text!r} is no transaction of branch {branch.name}: {fix}")
+            commits.add((int(parts[1]), int(parts[3], 16)))
+            timelines.add(timeline)
+        if len(timelines) > 1:
+            raise Refused(422, "a restore lies between these transactions: undo the later ones first")
+        (xid, lsn), end = min(commits, key=lambda commit: commit[1]), await jobs.end_of(timeline)
+        await self._services.timelines.point(jobs.state, project, timeline, format_lsn(Lsn(lsn)), None)
+        order = Order("transaction", {}, Moment(timeline, lsn), end, [Stretch(timeline, lsn, end.lsn)])
+        order.xid, order.commits = (xid, []) if len(commits) == 1 else (0, sorted(commits))
+        return order
+
+    async def _of_period(self, jobs: HistoryJobs, body: UndoBody) -> Order:
+        first, last = [await self._moment(jobs, jobs.branch_id, *_lsn_or_time(text)) for text in (body.since, body.until)]
+        if first.timeline != last.timeline or first.lsn > last.lsn:
+            raise Refused(422, "since must come before until, with no restore in between")
+        return Order("take_back", {}, first, await jobs.end_of(last.timeline), [Stretch(last.timeline, first.lsn, last.lsn)])
 
     @route(role="developer", body=DataDiffBody, returns=Status, errors=[423, 501])
     async def diff(self, request: web.Request) -> dict[str, Any]:
@@ -200,6 +247,11 @@ class RowHistoryHandlers:
         return Moment(point.timeline, parse_lsn(point.lsn)) if point.lsn else await jobs.end_of(point.timeline)
 
     async def _start(self, request: web.Request, jobs: HistoryJobs, body: _Body, order: Order) -> dict[str, Any]:
+        await self._complete(request, jobs, body, order)
+        return await jobs.start(order)
+
+    async def _complete(self, request: web.Request, jobs: HistoryJobs, body: _Body, order: Order) -> None:
+        """Add the database, the role and the tables. Raises Refused."""
         check_quota(jobs.state.project(jobs.project_id))
         catalog = await self._services.catalog(jobs.project_id, jobs.branch_id)
         order.database = body.database_name or next(iter(catalog.databases), "postgres")
@@ -214,4 +266,3 @@ class RowHistoryHandlers:
                 raise Refused(404, f"role {order.role!r} does not exist on this branch: name a role", Cause.ROLE_NOT_FOUND)
             if (role.superuser or role.reaches_host) and not order.may_reach_host:
                 raise Refused(403, f"role {order.role} is a superuser, or can reach the compute host: name another role")
-        return await jobs.start(order)

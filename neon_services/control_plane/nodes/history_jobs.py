@@ -73,8 +73,8 @@ class HistoryJobs:
         sides = [[stretch for stretch in side if stretch.start < stretch.end] for side in sides]
         return sides[0] + sides[1], fork if all(sides) else None
 
-    async def start(self, order: Order) -> dict[str, Any]:
-        """The job's status. Raises Refused, NodeError."""
+    async def start(self, order: Order, only_on: str = "") -> dict[str, Any]:
+        """The job's status. ``only_on`` is a compute host. Raises Refused, NodeError."""
         project = self.state.project(self.project_id)
         like = Endpoint(self.branch_id, "", 0, 0, read_only=True)
         if primary := project.endpoints.get(project.primary_of(self.branch_id) or ""):
@@ -87,7 +87,8 @@ class HistoryJobs:
         body = make_request(project, like, order.sources[order.after.timeline].spec | {"history": msgspec.to_builtins(order)})
         self.computes.on_wake(self.project_id)
         problem = NodeError("no compute host takes endpoints of this Postgres major", 503)
-        for host in sorted(usable_compute_hosts(self.state, majors.pop()), key=lambda name: _tag(name + self.project_id)):
+        hosts = sorted(usable_compute_hosts(self.state, majors.pop()), key=lambda name: _tag(name + self.project_id))
+        for host in [only_on] if only_on else hosts:
             try:
                 return await self._ask(host, "POST", f"{JOB_PREFIX}{_tag(host)}{secrets.token_hex(6)}", body)
             except NodeError as error:
@@ -100,12 +101,12 @@ class HistoryJobs:
                 )
         raise problem
 
-    async def status(self, job_id: str) -> dict[str, Any]:
-        """It waits a moment for the end. Raises Refused, NodeError."""
+    async def status(self, job_id: str, method: str = "GET") -> dict[str, Any]:
+        """It waits a moment for the end, which DELETE asks for. Raises Refused, NodeError."""
         for host in self.state.compute_hosts:
             if re.fullmatch(f"{JOB_PREFIX}{_tag(host)}[0-9a-f]+", job_id):
                 try:
-                    return await self._ask(host, "GET", job_id)
+                    return await self._ask(host, method, job_id)
                 except NodeError as error:
                     if error.status != 404:
                         raise

@@ -199,7 +199,6 @@ def test_partial_and_expression_indexes(shop):
     mistake = commit(shop, "update t set k0 = false; update t set k0 = true where id = 2; delete from t where id > 2")
     shop.sql("insert into t values (5, 'B', true), (6, 'c', false)", "alter table t add newer int unique")
     report = undo(shop, mistake, skip_conflicts=True)
-    assert "t_newer_key is checked only when the SQL runs" in " ".join(report["notes"])
     assert [one["reason"] for one in report["conflicts"]] == ["another row has its value of public.taken now"]
     shop.sql(report["sql"])
     assert shop.sql("select id from t where k0 order by id") == [(1,), (4,), (5,)]

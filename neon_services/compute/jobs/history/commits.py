@@ -23,10 +23,11 @@ COUNTS = ("inserted", "updated", "deleted")
 #: Values of ``block`` for a dropped file, and for a transaction of which earlier records may be missing.
 DROPPED, PARTIAL = 2**32 - 1, 2**32 - 2
 _COMMIT = [("xid", "<u4"), ("lsn", "<u8"), ("end_lsn", "<u8"), ("time_us", "<i8")]
-WRITE = np.dtype([*_COMMIT, ("file", "<u4"), ("block", "<u4"), *((name, "<i8") for name in COUNTS)])
+_SUMS = (*COUNTS, "rekeyed")  # the last are the updates that may have changed a key
+WRITE = np.dtype([*_COMMIT, ("file", "<u4"), ("block", "<u4"), *((name, "<i8") for name in _SUMS)])
 
 _OPERATION, _INSERT, _DELETE, _UPDATE, _HOT_UPDATE, _MULTI_INSERT = 0x70, 0x00, 0x10, 0x20, 0x40, 0x50
-_TUPLES_AT = 2
+_TUPLES_AT, _OLD_INFOBITS_AT, _KEYS_UPDATED = 2, 6, 0x10
 
 
 def summed(writes: np.ndarray, *keys: str) -> np.ndarray:
@@ -36,13 +37,13 @@ def summed(writes: np.ndarray, *keys: str) -> np.ndarray:
     writes = writes[np.lexsort([writes[key] for key in reversed(keys)])]
     starts = np.flatnonzero(np.r_[True, np.any([writes[key][1:] != writes[key][:-1] for key in keys], axis=0)])
     sums = writes[starts]
-    for name in COUNTS:
+    for name in _SUMS:
         sums[name] = np.add.reduceat(writes[name], starts)
     return sums
 
 
 def _marks(marks: list[tuple[int, int, int]]) -> np.ndarray:
-    return np.array([(xid, 0, 0, 0, file, mark, 0, 0, 0) for xid, file, mark in marks], WRITE)
+    return np.array([(xid, 0, 0, 0, file, mark, 0, 0, 0, 0) for xid, file, mark in marks], WRITE)
 
 
 def _heap_writes(batch: WalBatch, database: int, *, with_blocks: bool) -> np.ndarray:
@@ -55,8 +56,10 @@ def _heap_writes(batch: WalBatch, database: int, *, with_blocks: bool) -> np.nda
     writes["xid"], writes["file"], writes["block"] = records["xid"], refs["rel"], refs["blk"] * with_blocks
     writes["inserted"], writes["deleted"] = operation == _INSERT, operation == _DELETE
     writes["updated"] = np.isin(operation, (_UPDATE, _HOT_UPDATE)) & (refs["block_id"] == 0)
-    at = (records["blob_off"].astype(np.int64) + 8 + records["main_off"] + _TUPLES_AT)[is_multi]
-    writes["inserted"][is_multi] = np.frombuffer(batch.blob, np.uint8)[at[:, None] + np.arange(2)].view("<u2").ravel()
+    blob, main = np.frombuffer(batch.blob, np.uint8), records["blob_off"].astype(np.int64) + 8 + records["main_off"]
+    writes["inserted"][is_multi] = blob[main[is_multi, None] + _TUPLES_AT + np.arange(2)].view("<u2").ravel()
+    is_update = writes["updated"] > 0
+    writes["rekeyed"][is_update] = blob[main[is_update] + _OLD_INFOBITS_AT] & _KEYS_UPDATED > 0
     return summed(writes, "xid", "file", "block")
 
 

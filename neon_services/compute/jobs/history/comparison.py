@@ -1,7 +1,7 @@
 """Which tables differ between two moments, and what else has changed."""
 
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
 import psycopg
@@ -9,9 +9,10 @@ import psycopg
 from neon_services.compute.jobs.history.commits import PARTIAL, summed
 from neon_services.compute.jobs.history.difference import Difference, Side, TooLarge
 from neon_services.compute.jobs.history.listing import STATISTICS
-from neon_services.compute.jobs.history.past import Objection, Past, Table
+from neon_services.compute.jobs.history.past import Objection, Past, Progress, Table
 
 DDL_NOTE = "DDL: "
+_ROW_SECURITY = "row security may hide half of a change: name a role that it does not apply to"
 _OBJECTS = {
     "pg_attrdef": "defaults",
     "pg_constraint": "constraints",
@@ -29,24 +30,29 @@ _OBJECTS = {
 }
 
 
+def page_numbers(writes: np.ndarray) -> np.ndarray:
+    return np.asarray(writes["file"].astype(np.uint64) << np.uint64(32) | writes["block"])
+
+
 class Pages:
     """Those on which the visible rows can differ."""
 
     def __init__(self) -> None:
         self.are_known = True
-        self.updated, self.deleted = Counter[int](), Counter[int]()  #: rows, by file
+        self.updated, self.deleted, self.rekeyed = Counter[int](), Counter[int](), Counter[int]()  #: rows, by file
         self._found = [np.zeros(0, np.uint64)]
 
-    async def add(self, commits: AsyncIterator[np.ndarray]) -> None:
-        async for writes in commits:
-            self.are_known &= not (writes["block"] == PARTIAL).any()
-            for file, updated, deleted in summed(writes, "file")[["file", "updated", "deleted"]].tolist():
-                self.updated[file] += updated
-                self.deleted[file] += deleted
-            self._found.append(np.unique(writes["file"].astype(np.uint64) << np.uint64(32) | writes["block"]))
-        self._found = [np.unique(np.concatenate(self._found))]
+    def add(self, writes: np.ndarray) -> None:
+        self.are_known &= not (writes["block"] == PARTIAL).any()
+        for file, updated, deleted, rekeyed in summed(writes, "file")[["file", "updated", "deleted", "rekeyed"]].tolist():
+            self.updated[file] += updated
+            self.deleted[file] += deleted
+            self.rekeyed[file] += rekeyed
+        self._found.append(np.unique(page_numbers(writes)))
 
     def of(self, table: Table) -> np.ndarray:
+        if len(self._found) > 1:
+            self._found = [np.unique(np.concatenate(self._found))]
         first, end = np.searchsorted(self._found[0], np.array([table.file << 32, table.file << 32 | PARTIAL], np.uint64))
         return self._found[0][first:end].astype(np.uint32)
 
@@ -76,13 +82,17 @@ def _ddl(old: Table | None, new: Table | None, is_same: bool) -> Iterator[str]:
         yield "was truncated or rewritten"
 
 
-async def compare(
-    before: Past, after: Past, fork: Past | None, pages: Pages, names: Sequence[str], progress: Callable[[str], None]
+def require_tables(names: Sequence[str], tables: Collection[Table]) -> None:
+    """Raises Objection."""
+    for name in names:
+        if not any(table.is_among([name]) for table in tables):
+            raise Objection(f"there was no table {name} then: check the name and the database")
+
+
+def candidates(
+    before: Past, after: Past, fork: Past | None, pages: Pages, names: Sequence[str]
 ) -> tuple[list[Difference], list[str]]:
     """The tables that may differ, and notes. After a ``fork``, branches give the same numbers to different objects."""
-    for name in names:
-        if not any(table.is_among([name]) for table in (*before.tables, *after.tables)):
-            raise Objection(f"there was no table {name} then: check the name and the database")
     found, notes, unlogged = [], list[str](), []
     shared = {table.oid: (table.file, table.shape) for table in (fork or before).tables}
     for old, new, is_same in _pairs(before, after, set(shared)):
@@ -91,22 +101,15 @@ async def compare(
         difference = Difference(Side(before, old), Side(after, new), dict(shared[old.oid][1]) if old and is_same else ())
         table = difference.table
         notes += (f"{DDL_NOTE}{table.label} {text}" for text in _ddl(old, new, is_same))
-        is_alike = old and new and is_same and (old.file, old.shape) == (new.file, new.shape) == shared[old.oid]
-        blocks = pages.of(table) if is_alike and pages.are_known else None
-        if blocks is not None:
-            difference.most_updated, difference.most_deleted = pages.updated[table.file], pages.deleted[table.file]
+        if old and new and is_same and (old.file, old.shape) == (new.file, new.shape) == shared[old.oid]:
+            difference.has_one_file = True
+            if pages.are_known:
+                difference.blocks, difference.most_rekeyed = pages.of(table), pages.rekeyed[table.file]
+                difference.most_updated, difference.most_deleted = pages.updated[table.file], pages.deleted[table.file]
         if any(table and not table.is_logged for table in (old, new)):
             unlogged.append(table.label)
-        elif blocks is None or len(blocks):
-            try:
-                await difference.compare(blocks, progress)
-                if await _has_row_security(difference):
-                    difference.gap = "row security may hide half of a change: name a role that it does not apply to"
-                    notes.append(f"{table.label} has row security, so rows may be missing, or only seem new or deleted")
-            except (TooLarge, psycopg.ProgrammingError, psycopg.DataError, psycopg.InternalError) as error:
-                difference.gap = "it was not compared"
-                notes.append(f"{table.label} was not compared: {str(error).partition(chr(10))[0]}")
-            found += [difference] if difference.count or difference.gap else []
+        elif difference.blocks is None or len(difference.blocks):
+            found.append(difference)
     if catalogs := {t.name for t in after.tables if t.is_system and t.name not in STATISTICS and len(pages.of(t))}:
         kinds = sorted({_OBJECTS[name] for name in catalogs & _OBJECTS.keys()} or catalogs)
         notes.append(f"{DDL_NOTE}system catalogs have changed ({', '.join(kinds)}): see the schema diff")
@@ -117,6 +120,27 @@ async def compare(
     return sorted(found, key=lambda difference: difference.table.label), notes
 
 
-async def _has_row_security(difference: Difference) -> bool:
-    sides = [(side.past, side.table.oid) for side in (difference.before, difference.after) if side.table]
-    return any([await past.read(f"SELECT 1 WHERE row_security_active({oid}::oid)") for past, oid in sides])
+def _not_compared(difference: Difference, error: Exception) -> list[str]:
+    difference.gap = "it was not compared"
+    return [f"{difference.table.label} was not compared: {str(error).partition(chr(10))[0]}"]
+
+
+async def probe(difference: Difference) -> None:
+    """Give it a gap, unless the role sees all of the table."""
+    for past, table in ((side.past, side.table) for side in (difference.before, difference.after) if side.table):
+        try:
+            if await past.read(f"SELECT 1 WHERE row_security_active({table.oid}::oid)"):
+                difference.gap = _ROW_SECURITY
+            await past.read(f"SELECT ctid, * FROM ONLY {table.label} LIMIT 0")
+        except psycopg.ProgrammingError as error:
+            _not_compared(difference, error)
+
+
+async def measure(difference: Difference, progress: Progress) -> list[str]:
+    """Count its rows, after ``probe``. Returns notes."""
+    try:
+        await difference.compare(progress)
+    except (TooLarge, psycopg.ProgrammingError, psycopg.DataError, psycopg.InternalError) as error:
+        return _not_compared(difference, error)
+    hidden = f"{difference.table.label} has row security, so rows may be missing, or only seem new or deleted"
+    return [hidden] * (difference.gap == _ROW_SECURITY)

@@ -36,27 +36,36 @@ def array(values: list[object]) -> str:
     return "{" + ",".join(f'"{value}"' for value in values) + "}"
 
 
+def block_ranges(blocks: np.ndarray) -> tuple[str, str]:
+    """Of sorted blocks: an array with the first of each range, and one with the block after its last."""
+    gaps = np.diff(blocks) > 1
+    return array(blocks[np.r_[True, gaps]].tolist()), array((blocks[np.r_[gaps, True]] + 1).tolist())
+
+
 @dataclass(slots=True)
 class Side:
     past: Past
     table: Table | None
     columns: dict[str, str] = field(default_factory=dict)  #: SQL, by the name in the result
 
+    async def size(self) -> int:
+        """In pages."""
+        query = "SELECT pg_relation_size(%s::oid) / 8192"
+        return int((await column(self.past.admin, query, str(self.table.oid)))[0]) if self.table else 0
+
     async def digests(
         self, blocks: np.ndarray | None, names: list[str], key: list[str], count: Callable[[int], None]
     ) -> np.ndarray:
         if self.table is None:
             return np.zeros(0, _DIGEST)
-        (size,) = await column(self.past.admin, "SELECT pg_relation_size(%s::oid) / 8192", str(self.table.oid))
+        size = await self.size()
         blocks = np.arange(size) if blocks is None else blocks[blocks < size].astype(np.int64)
         row, of_key = (", ".join(self.columns.get(name, "NULL::text") for name in some) for some in (names, key))
         query, found = _DIGESTS.format(row=row, key=of_key, table=self.table.label), bytearray()
         await self.past.read("SELECT set_config('enable_seqscan', 'off', false)")  # or each run could scan the table
         for at in range(0, len(blocks), _BLOCKS_AT_ONCE):
             some = blocks[at : at + _BLOCKS_AT_ONCE]
-            gaps = np.diff(some) > 1
-            runs = some[np.r_[True, gaps]].tolist(), (some[np.r_[gaps, True]] + 1).tolist()
-            found += bytes.fromhex((await self.past.read(query, *map(array, runs)))[0][0] or "")
+            found += bytes.fromhex((await self.past.read(query, *block_ranges(some)))[0][0] or "")
             count(len(some))
             if len(found) > ROWS_MAX * _DIGEST.itemsize:
                 raise TooLarge(f"that would take more than {ROWS_MAX:,} of its rows")
@@ -89,7 +98,10 @@ class Difference:
         """``common``: the numbers that mean the same column on both sides."""
         self.before, self.after = before, after
         self.gap = ""  #: why changed rows may be missing
-        self.most_updated = self.most_deleted = math.inf  #: by the WAL
+        self.most_updated = self.most_deleted = self.most_rekeyed = math.inf  #: by the WAL
+        self.is_measured = False
+        self.has_one_file = False  #: with the same columns, so a row changes only with its page
+        self.blocks: np.ndarray | None = None  #: those that can differ, if that is known
         renamed = {one.number: one.name for one in after.table.columns if one.number in common} if after.table else {}
         keys = []
         for side in (before, after):
@@ -107,15 +119,16 @@ class Difference:
     def count(self) -> int:
         return self.result.inserted + self.result.updated + self.result.deleted
 
-    async def compare(self, blocks: np.ndarray | None, progress: Callable[[str], None]) -> None:
+    async def compare(self, progress: Callable[[str], None]) -> None:
         """Raises TooLarge, psycopg.Error."""
+        self.is_measured = True
         result, names = self.result, list(self.after.columns | self.before.columns)
 
         def count(pages: int) -> None:
             result.pages_read += pages
             progress(f"comparing {result.table}: {result.pages_read:,} pages")
 
-        sides = (side.digests(blocks, names, result.key, count) for side in (self.before, self.after))
+        sides = (side.digests(self.blocks, names, result.key, count) for side in (self.before, self.after))
         old, new = await asyncio.gather(*sides, return_exceptions=True)
         if isinstance(old, BaseException):
             raise old

@@ -1,4 +1,4 @@
-"""compute_ctl with ``spec.history``: answers one order, writes the report for the agent, and ends. It changes no data."""
+"""compute_ctl with ``spec.history``: answers one order, and writes the report for the agent. Only an applied undo changes data."""
 
 import asyncio
 import itertools
@@ -6,6 +6,7 @@ import logging
 import os
 from contextlib import AsyncExitStack, aclosing
 from dataclasses import replace
+from pathlib import Path
 
 import msgspec
 import psycopg
@@ -13,11 +14,15 @@ import psycopg
 from neon_services.compute.jobs.copying.rows import columns_of
 from neon_services.compute.jobs.copying.rules import digests
 from neon_services.compute.jobs.history.commits import committed, ends_in
-from neon_services.compute.jobs.history.comparison import Pages, compare
+from neon_services.compute.jobs.history.comparison import Pages, candidates, measure, probe, require_tables
 from neon_services.compute.jobs.history.difference import Difference
 from neon_services.compute.jobs.history.listing import Files, Listing, files_of
-from neon_services.compute.jobs.history.past import Objection, Past, PastNode
-from neon_services.compute.jobs.history.undo import add_undo
+from neon_services.compute.jobs.history.past import Objection, Past, PastNode, Table
+from neon_services.compute.jobs.history.runs import Run, runs_of
+from neon_services.compute.jobs.history.undo.live import Live, connect
+from neon_services.compute.jobs.history.undo.plan import Plan
+from neon_services.compute.jobs.history.undo.script import Script
+from neon_services.compute.jobs.history.undo.work import add_run
 from neon_services.compute.jobs.history.wal_reader import NoWal, WalReader
 from neon_services.compute.node.node import ComputeOptions
 from neon_services.compute.node.postgres_process import server_version
@@ -26,7 +31,7 @@ from neon_services.compute.spec import ComputeSpec, parse_spec
 from neon_services.ground.errors import NeonError
 from neon_services.ground.process import notify_systemd
 from neon_services.protocols.major_upgrade import OUTCOME_FILE, Outcome
-from neon_services.protocols.row_history import REPORT_BYTES_MAX, REPORT_FILE, Moment, Order, Report, Stretch
+from neon_services.protocols.row_history import REPORT_BYTES_MAX, REPORT_FILE, ChangedTable, Moment, Order, Report, Stretch
 
 log = logging.getLogger(__name__)
 
@@ -39,10 +44,10 @@ class _Job:
         self._options, self._order, self._stack = options, order, stack
         self._specs = {i: replace(parse_spec(source.spec), settings=spec.settings) for i, source in order.sources.items()}
         self._agent = os.environ.pop("NOTIFY_SOCKET", "")  # it would take the stop of one server for the end of the job
-        self._numbers = itertools.count()
+        self._numbers, self._heading = itertools.count(), ""
 
     def _progress(self, text: str) -> None:
-        notify_systemd(f"STATUS={' '.join(text.split())}", may_drop=True, address=self._agent)
+        notify_systemd(f"STATUS={self._heading}{' '.join(text.split())}", may_drop=True, address=self._agent)
 
     def _wal(self, timeline: str) -> WalReader:
         major = server_version(self._options.pgbin) // 10000
@@ -51,12 +56,12 @@ class _Job:
     def _start(self, moment: Moment, stack: AsyncExitStack) -> PastNode:
         self._progress("starting a compute of the past")
         node = PastNode(self._options, self._specs[moment.timeline], moment.lsn, next(self._numbers))
-        stack.push_async_callback(node.end, "immediate")
+        stack.push_async_callback(node.remove)
         return node
 
-    async def _open(self, *moments: Moment) -> list[Past]:
-        nodes = [self._start(moment, self._stack) for moment in moments]
-        opening = [asyncio.create_task(Past.open(node, self._order, self._stack)) for node in nodes]
+    async def _open(self, *moments: Moment, stack: AsyncExitStack | None = None) -> list[Past]:
+        nodes = [self._start(moment, stack or self._stack) for moment in moments]
+        opening = [asyncio.create_task(Past.open(node, self._order, stack or self._stack)) for node in nodes]
         await asyncio.gather(*opening, return_exceptions=True)
         return [task.result() for task in opening]
 
@@ -82,30 +87,74 @@ class _Job:
         commits = committed(self._wal(stretch.timeline), last.database, stretch.start, stretch.end, with_blocks=False)
         return Report(await listing.largest(commits), notes=order.notes + listing.notes)
 
-    async def _commit(self) -> Stretch:
+    async def _commit(self, xid: int, lsn: int) -> Stretch:
         (rest,), wal = self._order.stretches, self._wal(self._order.before.timeline)
-        async with aclosing(wal.read(wal.page_of(rest.start), rest.end)) as batches:
+        async with aclosing(wal.read(wal.page_of(lsn), rest.end)) as batches:
             async for batch in batches:
                 ends = ends_in(batch, 0, wal.major)[1]
-                if len(own := ends[(ends["lsn"] == rest.start) & (ends["xid"] == self._order.xid)]):
-                    return Stretch(rest.timeline, rest.start, int(own["end_lsn"][0]))
-                if batch.next_lsn > rest.start:
+                if len(own := ends[(ends["lsn"] == lsn) & (ends["xid"] == xid)]):
+                    return Stretch(rest.timeline, lsn, int(own["end_lsn"][0]))
+                if batch.next_lsn > lsn:
                     break
         raise Objection("this branch has no such transaction: take its ID from the list")
 
     async def transaction(self) -> Report:
-        order, commit = self._order, await self._commit()
-        moments = order.before, Moment(commit.timeline, commit.end), *[order.after] * (order.kind == "undo")
-        before, after, *present = await self._open(*moments)
-        differences, report = await self._compare(before, after, None, [commit], order.xid)
-        if not differences and not report.notes:
-            report.notes = [f"only database {order.database} was read: if the transaction ran in another, name that"]
-        if present:
-            self._progress("looking for conflicts")
-            await add_undo(report, differences, present[0], order)
+        order, commit = self._order, await self._commit(self._order.xid, self._order.before.lsn)
+        before, after = await self._open(order.before, Moment(commit.timeline, commit.end))
+        return self._if_nothing(await self._compare(before, after, None, [commit], order.xid))
+
+    def _if_nothing(self, report: Report) -> Report:
+        if not (report.tables or report.undo or report.notes):
+            report.notes = [f"only database {self._order.database} was read: if the transaction ran in another, name that"]
         return report
 
-    undo = transaction
+    async def _runs(self, present: Past) -> list[Run]:
+        order, (period,) = self._order, self._order.stretches
+        commits = sorted(order.commits or [(order.xid, period.start)] * bool(order.xid), key=lambda commit: commit[1])
+        last = await self._commit(*commits[-1]) if commits else period
+        if len(commits) <= 1:
+            return [Run(last.start, last.end, await self._pages(present, [last], commits[0][0] if commits else None))]
+        if last.end - period.start > WAL_MAX_BYTES:
+            raise Objection(
+                f"more than {WAL_MAX_BYTES >> 30} GB of WAL lie between these transactions: undo the later ones first"
+            )
+        oldest = min((xid for xid, _ in commits), key=lambda xid: (xid - commits[0][0] + 2**31) % 2**32)
+        writes = committed(self._wal(last.timeline), present.database, period.start, last.end, oldest, with_blocks=True)
+        columns_file = next(one.file for one in present.tables if one.label == "pg_catalog.pg_attribute")
+        runs = await runs_of(writes, set(commits), columns_file)
+        if missing := set(commits).difference(*(run.commits for run in runs)):
+            raise Objection(
+                f"transaction {min(missing)[0]} has not written in database {order.database}: take the IDs from its list"
+            )
+        return runs
+
+    async def undo(self) -> Report:
+        order, timeline = self._order, self._order.before.timeline
+        home, programs = self._options.pgdata.parent, Path(self._options.pgbin).parent
+        present = await connect(home, order, self._stack) if order.live else (await self._open(order.after))[0]
+        plan, runs, report = Plan(present, order), await self._runs(present), Report(tables=[])
+        sink, tables = Live(plan, programs, self._progress) if order.live else Script(plan), set[Table]()
+        for number, run in enumerate(runs, 1):
+            self._heading = f"group {number} of {len(runs)} of the transactions: " * (len(runs) > 1)
+            async with AsyncExitStack() as stack:
+                before, after = await self._open(Moment(timeline, run.start), Moment(timeline, run.end), stack=stack)
+                if after.database != present.database:
+                    raise Objection(f"database {order.database} has been dropped and created since: restore it from a branch")
+                tables.update(before.tables, after.tables)
+                differences = await add_run(plan, sink, number, (before, after), run.pages, self._progress)
+                if len(runs) == 1 and not order.live:
+                    for difference in (one for one in differences if not one.is_measured):
+                        plan.notes += await measure(difference, self._progress)
+                    report.tables = await self._shown(differences)
+        self._heading = ""
+        require_tables(order.tables, tables)
+        plan.check_columns()
+        self._progress("looking for conflicts")
+        await sink.finish(report)
+        report.notes = list(dict.fromkeys(plan.notes))
+        return self._if_nothing(report)
+
+    take_back = undo
 
     async def diff(self) -> Report:
         order = self._order
@@ -119,24 +168,36 @@ class _Job:
                 fork = replace(after, tables=[])
         if before.database != after.database:
             fork = replace(after, tables=[])
-        return (await self._compare(before, after, fork, stretches, None))[1]
+        return await self._compare(before, after, fork, stretches, None)
 
-    async def _compare(
-        self, before: Past, after: Past, fork: Past | None, stretches: list[Stretch], xid: int | None
-    ) -> tuple[list[Difference], Report]:
-        pages, room = Pages(), _SHOWN_BYTES
+    async def _pages(self, past: Past, stretches: list[Stretch], xid: int | None) -> Pages:
+        pages = Pages()
         pages.are_known = sum(stretch.end - stretch.start for stretch in stretches) <= WAL_MAX_BYTES
         try:
             for one in stretches if pages.are_known else ():
-                await pages.add(committed(self._wal(one.timeline), after.database, one.start, one.end, xid, with_blocks=True))
+                async for writes in committed(
+                    self._wal(one.timeline), past.database, one.start, one.end, xid, with_blocks=True
+                ):
+                    pages.add(writes)
         except NoWal as error:
             log.info("comparing whole tables: %s", error)
             pages.are_known = False
-        differences, notes = await compare(before, after, fork, pages, self._order.tables, self._progress)
-        for at, difference in enumerate(differences):
-            difference.result.rows, size = await difference.rows(self._order.limit, room // (len(differences) - at))
+        return pages
+
+    async def _compare(self, before: Past, after: Past, fork: Past | None, stretches: list[Stretch], xid: int | None) -> Report:
+        require_tables(self._order.tables, [*before.tables, *after.tables])
+        differences, notes = candidates(before, after, fork, await self._pages(after, stretches, xid), self._order.tables)
+        for difference in differences:
+            await probe(difference)
+            notes += await measure(difference, self._progress)
+        return Report(tables=await self._shown(differences), notes=notes)
+
+    async def _shown(self, differences: list[Difference]) -> list[ChangedTable]:
+        changed, room = [one for one in differences if one.count], _SHOWN_BYTES
+        for at, difference in enumerate(changed):
+            difference.result.rows, size = await difference.rows(self._order.limit, room // (len(changed) - at))
             room -= size
-        return differences, Report(tables=[one.result for one in differences if one.count], notes=notes)
+        return [one.result for one in changed]
 
 
 async def run_history(options: ComputeOptions, spec: ComputeSpec, order: Order) -> int:
@@ -146,7 +207,9 @@ async def run_history(options: ComputeOptions, spec: ComputeSpec, order: Order) 
         async with AsyncExitStack() as stack:
             report = msgspec.json.encode(await getattr(_Job(options, spec, order, stack), order.kind)())
         if len(report) > REPORT_BYTES_MAX:
-            raise Objection(f"the result has more than {REPORT_BYTES_MAX >> 20} MB: name fewer tables, or lower the limit")
+            raise Objection(
+                f"the result has more than {REPORT_BYTES_MAX >> 20} MB: name fewer tables, lower the limit, or use --apply"
+            )
         options.pgdata.with_name(REPORT_FILE).write_bytes(report)
     except (NeonError, OSError, psycopg.Error) as error:
         outcome = Outcome(str(error).strip() or type(error).__name__, isinstance(error, Objection))

@@ -2,7 +2,8 @@
 
 import asyncio
 import re
-from collections.abc import Sequence
+import shutil
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 
@@ -19,6 +20,8 @@ from neon_services.ground.lsn import branch_lsn
 from neon_services.protocols.catalogs import HOST_ROLES
 from neon_services.protocols.row_history import Order
 
+Progress = Callable[[str], None]
+
 _SETTINGS = {
     "listen_addresses": "",
     "ssl": "off",
@@ -33,6 +36,7 @@ _READING = {
     "extra_float_digits": "3",
     "timezone": "UTC",
     "bytea_output": "hex",
+    "lc_monetary": "C",
 }
 _READING |= {"statement_timeout": "0", "idle_session_timeout": "0", "jit": "off", "max_parallel_workers_per_gather": "0"}
 _READING |= {"default_transaction_isolation": r"read\ committed", "standard_conforming_strings": "on", "enable_tidscan": "on"}
@@ -117,6 +121,10 @@ class PastNode(JobNode, ReadOnlyNode):
         static = replace(spec, is_replica=False, static_lsn=branch_lsn(lsn), keep_sessions=False)
         super().__init__(options, static, f"past{number}", _SETTINGS | {"port": str(5000 + number)})
 
+    async def remove(self) -> None:
+        await self.end("immediate")
+        await asyncio.to_thread(shutil.rmtree, self.options.pgdata, ignore_errors=True)  # the agent deletes what is left
+
     def _write_access(self, superuser: str) -> None:
         """The socket's directory is private, and the library refuses a session that connects back to it."""
         super()._write_access(superuser)
@@ -131,6 +139,7 @@ class Past:
     reader: Session | None  #: None: no rows are wanted
     database: int
     tables: list[Table]
+    login: str = ""  #: the connection string of ``reader``
 
     @classmethod
     async def open(cls, node: PastNode, order: Order, stack: AsyncExitStack) -> "Past":
@@ -143,19 +152,20 @@ class Past:
             )
         if not found:
             raise Objection(f"database {order.database} did not exist at that moment: choose another moment or database")
-        admin, reader = await stack.enter_async_context(await server.connect(order.database)), None
+        admin, reader, login = await stack.enter_async_context(await server.connect(order.database)), None, ""
         if order.role:
             if reaches_host and not order.may_reach_host:
                 raise Objection(f"role {order.role} was a superuser then: name another role, or ask a cluster administrator")
             options = " ".join(f"-c {name}={value}" for name, value in _READING.items())
             where = psycopg.conninfo.make_conninfo(host=server.socket_directory, port=server.port, dbname=order.database)
+            login = psycopg.conninfo.make_conninfo(where, user=order.role, options=options)
             try:
-                reader = await Session.connect(where, user=order.role, options=options, client_encoding="utf8", autocommit=True)
+                reader = await Session.connect(login, client_encoding="utf8", autocommit=True)
             except psycopg.OperationalError as error:
                 reason = str(error).rpartition("FATAL:")[2].strip()
                 raise Objection(f"role {order.role} could not log in at that moment ({reason}): name another role") from None
             await stack.enter_async_context(reader)
-        return cls(admin, reader, found[0], msgspec.convert(await column(admin, _TABLES), list[Table]))
+        return cls(admin, reader, found[0], await tables_of(admin), login)
 
     async def read(self, query: str, *parameters: str) -> list[tuple[str | None, ...]]:
         """As the role, with Postgres's own text of each value. Parameters are $1, $2."""
@@ -164,7 +174,12 @@ class Past:
             result = (await cursor.execute(query.encode(), parameters or None, prepare=False)).pgresult
             assert result is not None
             values = ([result.get_value(row, at) for at in range(result.nfields)] for row in range(result.ntuples))
-            return [tuple(None if value is None else value.decode() for value in row) for row in values]
+            return [tuple(None if value is None else value.decode(errors="replace") for value in row) for row in values]
+
+
+async def tables_of(session: Session) -> list[Table]:
+    """The session's search path must have only pg_catalog."""
+    return msgspec.convert(await column(session, _TABLES), list[Table])
 
 
 def quoted(name: str) -> str:

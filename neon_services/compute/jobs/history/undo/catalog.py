@@ -1,0 +1,185 @@
+"""What the catalog says of a table: how its values travel, and which constraints its rows must meet."""
+
+from typing import TypeVar
+
+import msgspec
+
+from neon_services.compute.jobs.history.past import Past, Table
+from neon_services.compute.sessions import column
+
+T = TypeVar("T")
+
+#: The text or binary form of these types is not exact, so their values travel as another type.
+_CARRIERS = {"xml": "text", "xml[]": "text[]", "regproc": "oid", "regoper": "oid"}
+_COLLATE = "coalesce((SELECT ' COLLATE ' || oid::regcollation FROM pg_collation WHERE oid = {} AND collname <> 'default'), '')"
+_NUMBERS = """array(SELECT refobjsubid FROM pg_depend WHERE (classid, objid) = ('pg_class'::regclass, indexrelid)
+  AND refobjid = indrelid)"""
+_OPERATORS = """array(SELECT format('OPERATOR(%%s.%%s)', oprnamespace::regnamespace, oprname)
+  FROM unnest({}) WITH ORDINALITY k(oid, i) JOIN pg_operator USING (oid) ORDER BY i)"""
+_NAMES = """array(SELECT attname::text FROM unnest({}) WITH ORDINALITY k(n, i), pg_attribute
+  WHERE (attrelid, attnum) = ({}, n) ORDER BY i)"""
+_ATTRIBUTES = f"""
+WITH RECURSIVE own AS (SELECT * FROM pg_attribute WHERE attrelid = %s::oid AND attnum > 0 AND NOT attisdropped),
+levels(number, oid, modifier) AS (SELECT attnum, atttypid, atttypmod FROM own
+  UNION ALL SELECT number, typbasetype, typtypmod FROM levels JOIN pg_type USING (oid) WHERE typtype = 'd'),
+used(number, oid) AS (SELECT number, oid FROM levels UNION SELECT number, part FROM used JOIN pg_type t USING (oid), LATERAL (
+  VALUES (typelem), (typbasetype) UNION SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid
+  UNION SELECT rngsubtype FROM pg_range WHERE t.oid IN (rngtypid, rngmultitypid)) parts(part))
+SELECT json_build_object('number', attnum, 'name', attname, 'type', format_type(atttypid, atttypmod), 'modifier', atttypmod,
+  'base', (SELECT format_type(oid, modifier) FROM levels JOIN pg_type USING (oid) WHERE number = attnum AND typtype <> 'd'),
+  'collation', {_COLLATE.format("attcollation")},
+  'parts', array(SELECT format_type(oid, NULL) FROM used WHERE number = attnum),
+  'has_binary_form', (SELECT bool_and(typsend <> 0 AND typreceive <> 0) FROM used JOIN pg_type USING (oid)
+    WHERE number = attnum),
+  'is_required', attnotnull OR EXISTS (SELECT FROM levels JOIN pg_type USING (oid) WHERE number = attnum AND typnotnull),
+  'checks', array(SELECT json_build_array(conname, pg_get_expr(conbin, 0))
+    FROM levels JOIN pg_constraint ON contypid = levels.oid WHERE number = attnum AND contype = 'c'),
+  'generated', CASE WHEN attgenerated <> '' THEN pg_get_expr(adbin, adrelid) END,
+  'constant', CASE WHEN adbin::text !~ 'FUNCEXPR' THEN pg_get_expr(adbin, adrelid) END,
+  'has_default', atthasdef OR attidentity <> '' OR (SELECT typdefault IS NOT NULL FROM pg_type WHERE oid = atttypid),
+  'is_identity', attidentity = 'a')
+FROM own LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum) ORDER BY attnum
+"""
+_EQUALITY = """array(SELECT amopopr FROM unnest(indclass) WITH ORDINALITY k(oid, i) JOIN pg_opclass USING (oid) JOIN pg_amop
+  ON (amopfamily, amoplefttype, amoprighttype, amopstrategy) = (opcfamily, opcintype, opcintype, 3) ORDER BY i)"""
+_UNIQUES = f"""
+SELECT json_build_object('label', indexrelid::regclass::text, 'is_exclusion', indisexclusion, 'is_immediate', indimmediate,
+  'nulls_clash', indnullsnotdistinct, 'condition', coalesce(pg_get_expr(indpred, indrelid), 'true'),
+  'parts', array(SELECT '(' || pg_get_indexdef(indexrelid, n, false) || ')' || {_COLLATE.format("indcollation[n - 1]")}
+    FROM generate_series(1, indnkeyatts) n),
+  'operators', {_OPERATORS.format(f"coalesce(conexclop, {_EQUALITY})")},
+  'key', CASE WHEN indisunique AND NOT indisexclusion AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+    THEN indkey[0:indnkeyatts - 1] ELSE '{{}}' END,
+  'numbers', array_remove(indkey::int2[]::int[] || {_NUMBERS}, 0))
+FROM pg_index LEFT JOIN pg_constraint ON (conindid, conrelid, contype) = (indexrelid, indrelid, 'x')
+WHERE indrelid = %s::oid AND indisready AND (indisunique OR indisexclusion) ORDER BY indexrelid
+"""
+# Postgres tests a constraint that is not valid at every update, so that one counts as being about all columns.
+_CHECKS = """
+WITH own(oid) AS (SELECT %s::oid)
+SELECT json_build_array(conname, pg_get_expr(conbin, conrelid), CASE WHEN convalidated AND 0 <> ALL (conkey) THEN conkey END)
+FROM own JOIN pg_constraint ON conrelid = own.oid WHERE contype = 'c'
+UNION ALL SELECT json_build_array('of its partition', bound, NULL) FROM own, pg_get_partition_constraintdef(oid) bound
+WHERE bound IS NOT NULL
+"""
+_END = """(SELECT json_build_object('label', oid::regclass::text, 'is_partitioned', relkind = 'p', 'names', {names},
+  'is_readable', has_table_privilege(reader, oid, 'SELECT') AND has_schema_privilege(reader, relnamespace, 'USAGE')
+    AND (NOT relrowsecurity OR NOT relforcerowsecurity AND pg_has_role(reader, relowner, 'USAGE')))
+  FROM pg_class WHERE oid = {table})"""
+_FOREIGN_KEYS = f"""
+WITH own(oid, reader) AS (SELECT %s::oid, %s::name),
+family(oid) AS (SELECT oid FROM own UNION SELECT relid FROM own, pg_partition_ancestors(oid))
+SELECT json_build_object('child', {_END.format(table="conrelid", names=_NAMES.format("conkey", "conrelid"))},
+  'parent', {_END.format(table="confrelid", names=_NAMES.format("confkey", "confrelid"))},
+  'operators', {_OPERATORS.format("conpfeqop")}, 'parent_operators', {_OPERATORS.format("conppeqop")},
+  'acts_on_update', confupdtype <> 'a', 'acts_on_delete', confdeltype <> 'a')
+FROM own, pg_constraint WHERE contype = 'f' AND conparentid = 0 AND (conrelid IN (TABLE family) OR confrelid IN (TABLE family))
+"""
+_SWITCHES = """
+WITH own(oid) AS (SELECT %s::oid)
+SELECT json_build_array('TRIGGER', tgname, tgenabled = 'A', tgtype & 4 > 0, tgtype & 16 > 0, tgtype & 8 > 0)
+FROM own JOIN pg_trigger ON tgrelid = own.oid WHERE NOT tgisinternal AND tgenabled IN ('O', 'A')
+UNION ALL SELECT json_build_array('RULE', rulename, ev_enabled = 'A', ev_type = '3', ev_type = '2', ev_type = '4')
+FROM own JOIN pg_rewrite ON ev_class = own.oid WHERE ev_enabled IN ('O', 'A')
+"""
+
+
+class Attribute(msgspec.Struct, frozen=True):
+    number: int
+    name: str
+    type: str
+    modifier: int
+    base: str  #: the type without its domains
+    collation: str  #: a COLLATE clause, or empty
+    parts: tuple[str, ...]  #: all types inside it
+    has_binary_form: bool
+    is_required: bool
+    checks: tuple[tuple[str, str], ...]  #: the name and expression of each check of its domains
+    generated: str | None  #: the expression
+    constant: str | None  #: its default, if that is a constant
+    has_default: bool
+    is_identity: bool  #: GENERATED ALWAYS
+
+    @property
+    def carrier(self) -> str:
+        """The type of its images."""
+        return _CARRIERS.get(self.base, self.base)
+
+
+class Unique(msgspec.Struct):
+    """A unique index or an exclusion constraint."""
+
+    label: str
+    is_exclusion: bool
+    is_immediate: bool
+    nulls_clash: bool
+    condition: str
+    parts: list[str]
+    operators: list[str]
+    key: list[int]  #: its columns, if it can find a row
+    numbers: list[int]  #: all columns that it uses
+
+
+class Check(msgspec.Struct, array_like=True):
+    name: str
+    expression: str
+    numbers: list[int] | None  #: None: all columns
+
+
+class End(msgspec.Struct, frozen=True):
+    """One side of a foreign key."""
+
+    label: str
+    is_partitioned: bool
+    names: tuple[str, ...]
+    is_readable: bool
+
+    @property
+    def relation(self) -> str:
+        return self.label if self.is_partitioned else f"ONLY {self.label}"
+
+
+class ForeignKey(msgspec.Struct, frozen=True):
+    child: End
+    parent: End
+    operators: tuple[str, ...]
+    parent_operators: tuple[str, ...]
+    acts_on_update: bool  #: it is not NO ACTION
+    acts_on_delete: bool
+
+
+class Switch(msgspec.Struct, array_like=True):
+    """A trigger or rule that is enabled."""
+
+    kind: str
+    name: str
+    is_always: bool
+    on_insert: bool
+    on_update: bool
+    on_delete: bool
+
+
+class Rules(msgspec.Struct):
+    uniques: list[Unique] = []
+    checks: list[Check] = []
+    foreign_keys: list[ForeignKey] = []
+    switches: list[Switch] = []
+
+
+async def _read(past: Past, kind: type[T], query: str, table: Table, *more: str) -> list[T]:
+    return [msgspec.convert(one, kind) for one in await column(past.admin, query, str(table.oid), *more)]
+
+
+async def attributes_of(past: Past, table: Table) -> list[Attribute]:
+    return await _read(past, Attribute, _ATTRIBUTES, table)
+
+
+async def rules_of(past: Past, table: Table, role: str) -> Rules:
+    """Foreign keys to tables that the role cannot read whole are left to Postgres, which checks them when the undo runs."""
+    keys = await _read(past, ForeignKey, _FOREIGN_KEYS, table, role)
+    return Rules(
+        await _read(past, Unique, _UNIQUES, table),
+        await _read(past, Check, _CHECKS, table),
+        [key for key in keys if key.child.is_readable and key.parent.is_readable],
+        await _read(past, Switch, _SWITCHES, table),
+    )

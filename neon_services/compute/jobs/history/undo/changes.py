@@ -1,0 +1,113 @@
+"""The query that turns a table's images into its changes: one for each row, with the columns n, had, has, d, o1 and m1."""
+
+from neon_services.compute.jobs.history.undo.catalog import Attribute
+from neon_services.compute.jobs.history.undo.target import Target, all_of, any_of, same
+
+
+def image_columns(target: Target) -> str:
+    columns = "".join(f", c{one.number} {one.carrier}{one.collation}" for one in target.fields.values())
+    return f"run int, side text{columns}"
+
+
+def changes_of(target: Target) -> str:
+    """Rows that the mistake has inserted come last. ``m`` has the key also for a deleted row."""
+    if target.key is None:
+        return _without_key(target)
+    rows = _paired(target) if target.runs == 1 else _composed(target)
+    key = ", ".join(f"m{one.number}" for one in target.key_fields)
+    wanted = "had AND has" if target.only_updates else "(had OR has)"
+    return (
+        f"SELECT row_number() OVER (ORDER BY had DESC, {key}) AS n, * FROM ({rows}) u\n"
+        f"  WHERE {wanted} AND (had <> has OR is_broken OR true = ANY (d))"
+    )
+
+
+def _flags(target: Target, had: str, has: str, old: str, mistaken: str) -> str:
+    def flag(one: Attribute) -> str:
+        differs = f"{had} <> {has} OR NOT {same(one, f'{old}{one.number}', f'{mistaken}{one.number}')}"
+        return differs if one in target.restored else "false"
+
+    return f"ARRAY[{', '.join(map(flag, target.fields.values()))}]"
+
+
+def _paired(target: Target) -> str:
+    had, has = "(o.run IS NOT NULL)", "(m.run IS NOT NULL)"
+    values = (
+        f"o.c{n} AS o{n}, " + (f"coalesce(m.c{n}, o.c{n})" if one in target.key_fields else f"m.c{n}") + f" AS m{n}"
+        for one in target.fields.values()
+        for n in [one.number]
+    )
+    return (
+        f"SELECT coalesce(o.run, m.run) AS run, {had} AS had, {has} AS has, false AS is_broken,\n"
+        f"    {_flags(target, had, has, 'o.c', 'm.c')} AS d,\n    {', '.join(values)}\n"
+        f"  FROM (SELECT * FROM {target.images} WHERE side = 'before') o"
+        f" FULL JOIN (SELECT * FROM {target.images} WHERE side = 'after') m\n"
+        f"    ON o.run = m.run AND {target.has_key('o.c', 'm.c')}"
+    )
+
+
+def _composed(target: Target) -> str:
+    """Each value has its first old and its last mistaken state. A row ``is_broken`` if others wrote one of them in between."""
+    fields = list(enumerate(target.fields.values(), 1))
+    row = f"PARTITION BY {', '.join(f'm{one.number}' for one in target.key_fields)}"
+    whole = f"whole AS ({row} ORDER BY run ROWS BETWEEN UNBOUNDED PRECEDING AND UNBOUNDED FOLLOWING)"
+    earlier = f"earlier AS ({row} ORDER BY run ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)"
+
+    def steps(aggregate: str, window: str) -> str:
+        return f"ARRAY[{', '.join(f'{aggregate}(i) FILTER (WHERE d[{at}] OR had <> has) OVER {window}' for at, _ in fields)}]"
+
+    numbered = (
+        f"SELECT *, (row_number() OVER ({row} ORDER BY run))::int AS i FROM ({_paired(target)}) u"
+        " WHERE had <> has OR true = ANY (d)"
+    )
+    marked = (
+        f"SELECT *, {steps('min', 'whole')} AS firsts,\n    {steps('max', 'whole')} AS lasts,\n"
+        f"    {steps('max', 'earlier')} AS previous\n  FROM ({numbered}) u WINDOW {whole}, {earlier}"
+    )
+    breaks = any_of(
+        f"d[{at}] AND previous[{at}] IS NOT NULL"
+        f" AND NOT {same(one, f'o{one.number}', f'nth_value(m{one.number}, previous[{at}]) OVER whole')}"
+        for at, one in fields
+        if one in target.restored
+    )
+    ends = ", ".join(
+        f"nth_value(o{one.number}, coalesce(firsts[{at}], 1)) OVER whole AS o{one.number},"
+        f" nth_value(m{one.number}, coalesce(lasts[{at}], 1)) OVER whole AS m{one.number}"
+        for at, one in fields
+    )
+    joined = (
+        "SELECT i, first_value(had) OVER whole AS had, last_value(has) OVER whole AS has,\n"
+        f"    i > 1 AND (lag(has) OVER whole <> had OR had AND {breaks}) AS breaks,\n    {ends}\n"
+        f"  FROM ({marked}) u WINDOW {whole}"
+    )
+    values = "".join(f", o{one.number}, m{one.number}" for _, one in fields)
+    return (
+        f"SELECT had, has, is_broken, {_flags(target, 'had', 'has', 'o', 'm')} AS d{values}\n"
+        f"  FROM (SELECT *, bool_or(breaks) OVER ({row}) AS is_broken FROM ({joined}) u) u WHERE i = 1"
+    )
+
+
+def _without_key(target: Target) -> str:
+    """The difference of two multisets. An update is a deleted and an inserted row."""
+    numbers = [one.number for one in target.fields.values()]
+    values = "".join(
+        f", CASE side WHEN 'before' THEN c{n} END AS o{n}, CASE side WHEN 'after' THEN c{n} END AS m{n}" for n in numbers
+    )
+    return (
+        "SELECT row_number() OVER (ORDER BY side DESC) AS n, side = 'before' AS had, side = 'after' AS has,\n"
+        f"    false AS is_broken, array_fill(true, ARRAY[{len(numbers)}]) AS d{values}\n"
+        "  FROM (SELECT *, row_number() OVER own > count(*) OVER (PARTITION BY image) - count(*) OVER own AS is_left\n"
+        f"    FROM (SELECT *, {target.text('c')} AS image FROM {target.images}) u WINDOW own AS (PARTITION BY image, side)) u\n"
+        "  WHERE is_left"
+    )
+
+
+def counting(target: Target) -> str:
+    """A query of the inserted, updated and deleted rows, and of the updates of each field."""
+    kinds = [
+        "NOT had",
+        "had AND has",
+        "NOT has",
+        *(all_of(["had AND has", target.restores(one)]) for one in target.fields.values()),
+    ]
+    return f"SELECT {', '.join(f'count(*) FILTER (WHERE {kind})' for kind in kinds)} FROM {target.changes} u"

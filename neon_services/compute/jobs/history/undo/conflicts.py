@@ -1,0 +1,323 @@
+"""The query that decides what the undo does with each change, judged by the present.
+
+A change conflicts by itself, or because it *needs* another change that conflicts: a child needs its parent to return.
+A row that has moved shows as deleted and inserted. Undoing one half would lose or double it, so each half needs the other.
+"""
+
+import itertools
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+
+from neon_services.compute.jobs.history.past import quoted
+from neon_services.compute.jobs.history.undo.catalog import Attribute, End, ForeignKey, Unique
+from neon_services.compute.jobs.history.undo.target import Target, all_of, any_of, same
+from neon_services.compute.jobs.history.undo.text import literal
+
+CHANGED = "it has been changed or deleted since"
+REFERRED = "a row of {} refers to it now"
+_BETWEEN = "another transaction has written the same value between two of these"
+_ROWS_FOR_A_SCAN = 0.25  # for each page of a table; fewer rows are looked up
+_PAIRS_MAX = 2000  # rows, of which each is tested against each for an exclusion constraint
+_DUE = "u.state IS NULL"
+_NOBODY = "NULL::int, NULL::bigint"
+
+
+def families_with_moves(targets: list[Target]) -> dict[str, list[Target]]:
+    """Tables, with their partitions, in which nothing tells which old and new row belong together."""
+    families, found = defaultdict(list), {}
+    for target in targets:
+        families[(target.table.label, *target.table.ancestors)[-1]].append(target)
+    for label, members in families.items():
+        left, entered = [one for one in members if one.counts.deleted], [one for one in members if one.counts.inserted]
+        if left and entered and (len({one.number for one in left + entered}) > 1 or left[0].unpaired_updates):
+            found[label] = members
+    return found
+
+
+class Decision:
+    """``sources`` has, by a target's number, the changes to decide. A target without an entry is left out."""
+
+    def __init__(self, targets: list[Target], sources: Mapping[int, str], lost_from: str) -> None:
+        """``lost_from``: a table whose deleted rows the undo does not bring back."""
+        self.targets, self.sources = [one for one in targets if one.number in sources], sources
+        self.is_referred: set[int] = set()  #: targets in which rows lose a value that a foreign key refers to
+        self._moving = families_with_moves(targets)
+        self._used: dict[int, set[Attribute]] = defaultdict(set)
+        self._groups = itertools.count(-1, -1)  # a group of changes is needed like a change of a target with this number
+        keys = list(dict.fromkeys(key for one in self.targets for key in one.rules.foreign_keys))
+        #: Then the action of a foreign key cannot meet the rows that return. Otherwise children must leave their parents first.
+        self.deletes_first = not any(
+            any(one.counts.inserted and one.at(key.parent) for one in self.targets)
+            and any(one.touches(self._columns(one, key.child)) for one in self.targets)
+            for key in keys
+        )
+        self._needs = [need for one in self.targets for need in self._of_table(one)]
+        self._needs += (need for key in keys for need in self._of_foreign_key(key))
+        self._needs += (*self._of_moves(), *self._of_copies(lost_from))
+
+    def tables(self) -> str:
+        """Common table expressions. The last is ``decided (t, n, tid, action, reason, clashes)``."""
+        found = [f"found_{one.number} AS MATERIALIZED (\n  {self._found(one)})" for one in self.targets]
+        rows = " UNION ALL ".join(
+            f"SELECT {one.number} AS t, n, tid, had, has, state, clashes FROM found_{one.number}" for one in self.targets
+        )
+        first = f"SELECT 0, 0::bigint, {_NOBODY}, '', false WHERE false"
+        needs = "\n  UNION ALL ".join([first, *self._needs])
+        return (
+            ",\n".join(found)
+            + f""",
+changes AS NOT MATERIALIZED ({rows}),
+needs(t, n, needed_t, needed_n, reason, is_late) AS MATERIALIZED (
+  {needs}),
+late AS (SELECT DISTINCT t, n FROM needs WHERE is_late),
+direct AS (SELECT t, n, state AS reason FROM changes WHERE state <> ''
+  UNION ALL SELECT t, n, reason FROM needs WHERE needed_t IS NULL
+  UNION ALL SELECT t, n, 'another of these rows has its old value: make that constraint DEFERRABLE first' FROM needs
+    WHERE is_late AND (needed_t, needed_n) IN (TABLE late)),
+spread AS (SELECT t, n, reason FROM needs WHERE (needed_t, needed_n) IN (SELECT t, n FROM direct)
+  UNION SELECT needs.t, needs.n, needs.reason FROM spread JOIN needs ON (needed_t, needed_n) = (spread.t, spread.n)),
+skipped AS (SELECT DISTINCT ON (t, n) * FROM (SELECT *, 1 AS rank FROM direct UNION ALL SELECT *, 2 FROM spread) u
+  ORDER BY t, n, rank, reason COLLATE "C"),
+decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NOT NULL THEN 'skip' WHEN NOT had THEN 'delete'
+    WHEN NOT has THEN 'insert' WHEN late.n IS NULL THEN 'update' ELSE 'late update' END AS action,
+    coalesce(nullif(state, ''), reason) AS reason, clashes
+  FROM changes LEFT JOIN skipped USING (t, n) LEFT JOIN late USING (t, n))"""
+        )
+
+    def _found(self, target: Target) -> str:
+        """Each change beside its present row. ``state`` is null if it is due, empty if it is undone, or else a conflict."""
+        has_moves = any(target in members for members in self._moving.values())
+        compared = target.restored if has_moves or target.counts.inserted or target.counts.deleted else target.updated
+
+        def is_still(one: Attribute, image: str) -> str:
+            return same(one, f"t.p{one.number}::{one.carrier}", f"u.{image}{one.number}", is_stored=True)
+
+        def counts(one: Attribute) -> str:  # rows that have moved may be paired wrongly, so they must be unchanged as a whole
+            return "true" if has_moves else target.restores(one)
+
+        clashes = ", ".join(
+            f"CASE WHEN {counts(one)} AND NOT ({is_still(one, 'm')} OR u.had AND {is_still(one, 'o')})"
+            f" THEN {literal(one.name)} END"
+            for one in compared
+        )
+        is_back = all_of(f"(NOT {target.restores(one)} OR {is_still(one, 'o')})" for one in compared)
+        newer = [one for one in target.attributes if one not in target.fields.values() and not one.generated]
+        has_newer = any_of(f"num_nonnulls(t.p{one.number}) > 0" for one in newer)
+        is_identity = target.touches([one for one in target.attributes if one.is_identity]) or "false"
+        used = [one for one in target.attributes if one in self._used[target.number]]
+        values = "".join(f", t.p{one.number}, {self._wanted(target, one)} AS w{one.number}" for one in used)
+        return f"""SELECT *, CASE WHEN is_broken THEN {literal(_BETWEEN)}
+      WHEN NOT has THEN CASE WHEN tid IS NULL THEN NULL WHEN is_back THEN '' ELSE 'another row has its key now' END
+      WHEN tid IS NULL THEN CASE WHEN had OR {has_moves or target.key is None} THEN '{CHANGED}' ELSE '' END
+      WHEN had AND is_back THEN '' WHEN clashes <> '{{}}' THEN '{CHANGED}'
+      WHEN NOT had AND has_newer THEN 'it has a value in a column that was added since'
+      WHEN had AND is_identity THEN 'no UPDATE can set a GENERATED ALWAYS identity: make it BY DEFAULT first' END AS state
+    FROM (SELECT u.n, t.tid, u.had, u.has, u.is_broken, u.d, {is_back} AS is_back,
+      CASE WHEN u.has AND t.tid IS NOT NULL THEN array_remove(ARRAY[{clashes}]::text[], NULL) END AS clashes,
+      {has_newer} AS has_newer, {is_identity} AS is_identity{values}
+      FROM {self._beside_present(target)} OFFSET 0) u"""
+
+    def _beside_present(self, target: Target) -> str:
+        source, present = self.sources[target.number], target.present
+        if target.is_dropped or not (target.key or target.counts.inserted):
+            nothing = "".join(f", NULL::{one.base} AS p{one.number}" for one in target.attributes)
+            return f"{source} u, (SELECT NULL::tid AS tid{nothing}) t"
+        if target.key is None:
+            rank = "row_number() OVER (PARTITION BY image) AS rank"
+            images = f"SELECT *, CASE WHEN has THEN {target.text('m')} END AS image FROM {source} u"
+            return (
+                f"(SELECT *, {rank} FROM ({images}) u) u LEFT JOIN (SELECT *, {rank}\n"
+                f"        FROM (SELECT *, {target.text('p')} AS image FROM {present} t) t"
+                f" WHERE image IN (SELECT image FROM ({images}) u)) t USING (image, rank)"
+            )
+        if source == target.changes and target.counts.total > target.pages * _ROWS_FOR_A_SCAN:
+            return f"{source} u LEFT JOIN {present} t ON {target.has_key('t.p', 'u.m')}"
+        return (
+            f"{source} u LEFT JOIN LATERAL (SELECT * FROM {present} t WHERE {target.has_key('t.p', 'u.m')} OFFSET 0) t ON true"
+        )
+
+    @staticmethod
+    def _wanted(target: Target, one: Attribute) -> str:
+        """A generated column is computed later, from the others."""
+        if one not in target.fields.values():
+            return f"CASE WHEN u.has THEN t.p{one.number} ELSE ({one.constant or 'NULL'})::{one.base} END"
+        return f"CASE WHEN {target.restores(one)} OR NOT u.has THEN u.o{one.number}::{one.base} ELSE t.p{one.number} END"
+
+    def _named(self, target: Target, used: list[Attribute], start: str) -> str:
+        """A row in which the table's own expressions can be evaluated. ``start`` is ``u.w`` or ``t.p``."""
+        self._used[target.number].update(used)
+        table, system = quoted(target.table.name), f"{literal(target.table.label)}::regclass::oid AS tableoid"
+        values = (f"{start}{one.number}{one.collation} AS {quoted(one.name)}" for one in used)
+        row = f"(SELECT {', '.join([system, *values])}) {table}"
+        if start == "t.p" or not any(one.generated for one in used):
+            return row
+        computed = (f"({one.generated})::{one.base} AS " * bool(one.generated) + quoted(one.name) for one in used)
+        return f"(SELECT tableoid, {', '.join(computed)} FROM {row}) {table}"
+
+    def _writing(self, target: Target, used: list[Attribute], parts: list[str], condition: str = "true") -> str:
+        """The changes that give a row new values in these columns, with the ``parts`` as k.k0, k.k1. It may be empty."""
+        touches = target.touches(used)
+        if not touches and not target.counts.deleted:
+            return ""
+        keys = ", ".join(f"{part} AS k{at}" for at, part in enumerate(parts))
+        return (
+            f"FROM found_{target.number} u, LATERAL (SELECT {keys} FROM {self._named(target, used, 'u.w')} WHERE {condition}) k"
+            f" WHERE u.had AND (NOT u.has OR {touches or 'false'})"
+        )
+
+    def _leaving(self, target: Target, used: list[Attribute]) -> str:
+        """The due changes that take a row's present values of these columns away. Empty if there are none."""
+        if not (touches := target.touches(used)) and not target.counts.inserted:
+            return ""
+        self._used[target.number].update(used)
+        return f"FROM found_{target.number} u WHERE {_DUE} AND u.has AND (NOT u.had OR {touches or 'false'})"
+
+    def _of_table(self, target: Target) -> Iterator[str]:
+        if target.is_dropped:
+            return
+        tests = [(target.using(one.numbers), one.expression, f"constraint {one.name}") for one in target.rules.checks]
+        for one in target.attributes:
+            name, used = quoted(one.name), target.using([one.number])
+            if one not in target.fields.values() and one.has_default and not one.generated and not one.constant:
+                continue  # only Postgres knows what a returning row gets
+            if one.is_required:
+                tests.append((used, f"num_nulls({name}) = 0", f"the NOT NULL of column {one.name}"))
+            tests += ((used, f"(SELECT {sql} FROM (SELECT {name} AS value) v)", f"constraint {of}") for of, sql in one.checks)
+        for used, test, what in tests:
+            if rows := self._writing(target, used, [f"({test})"]):
+                why = literal(f"its old values would violate {what}")
+                yield f"SELECT {target.number}, u.n, {_NOBODY}, {why}, false {rows} AND {_DUE} AND NOT k.k0"
+        for unique in target.rules.uniques:
+            if unique is not target.key:
+                yield from self._of_unique(target, unique)
+
+    def _of_unique(self, target: Target, unique: Unique) -> Iterator[str]:
+        """Postgres checks row by row, so the row that has an old value now must give it up in an earlier step."""
+        used, number = target.using(unique.numbers or None), target.number
+        if not (rows := self._writing(target, used, unique.parts, unique.condition)):
+            return
+        wanted, keys = f"(SELECT u.n, u.tid, u.has, k.* {rows} AND {_DUE})", [f"k{at}" for at in range(len(unique.parts))]
+        clash = all_of(
+            f"(p.{key} {operator} w.{key}" + f" OR p.{key} IS NULL AND w.{key} IS NULL" * unique.nulls_clash + ")"
+            for key, operator in zip(keys, unique.operators, strict=True)
+        )
+        parts = ", ".join(f"{part} AS {key}" for part, key in zip(unique.parts, keys, strict=True))
+        present = (
+            f"SELECT t.tid FROM {target.present} t, LATERAL (SELECT {parts} FROM {self._named(target, used, 't.p')}"
+            f" WHERE {unique.condition}) p WHERE {clash} AND t.tid IS DISTINCT FROM w.tid OFFSET 0"
+        )
+        leaving = self._leaving(target, used) or f"FROM found_{number} u WHERE false"
+        what = f"{'a clashing' if unique.is_exclusion else 'its'} value of {unique.label}"
+        yield (
+            f"SELECT {number}, w.n, holder.t, holder.n, {literal(f'another row has {what} now')},"
+            f" {unique.is_immediate} AND w.has AND holder.had\n    FROM {wanted} w CROSS JOIN LATERAL ({present}) p\n"
+            f"    LEFT JOIN (SELECT {number} AS t, u.n, u.tid, u.had {leaving}) holder ON holder.tid = p.tid"
+        )
+        twice = f"SELECT {number}, w.n, {_NOBODY}, {literal(f'another of these rows would get {what} too')}, false"
+        if unique.is_exclusion:
+            few = f"(SELECT count(*) FROM {wanted} w) <= {_PAIRS_MAX}"
+            yield f"{twice} FROM {wanted} w JOIN {wanted} p ON {clash} AND p.n <> w.n WHERE {few}"
+        else:
+            has_values = "true" if unique.nulls_clash else f"num_nulls({', '.join(keys)}) = 0"
+            counted = f"SELECT n, count(*) OVER (PARTITION BY {', '.join(keys)}) FROM {wanted} w WHERE {has_values}"
+            yield f"{twice} FROM ({counted}) w WHERE count > 1"
+
+    @staticmethod
+    def _columns(target: Target, end: End) -> list[Attribute]:
+        return target.using([one.number for one in target.at(end)])
+
+    def _leaving_at(self, end: End) -> str:
+        found = []
+        for target in (one for one in self.targets if one.at(end)):
+            if rows := self._leaving(target, self._columns(target, end)):
+                keys = "".join(f", u.p{one.number} AS k{at}" for at, one in enumerate(target.at(end)))
+                oid = f"{literal(target.table.label)}::regclass::oid"
+                found.append(f"SELECT {target.number} AS t, u.n, u.had, {oid} AS oid, u.tid{keys} {rows}")
+        return " UNION ALL ".join(found)
+
+    def _writing_at(self, end: End, state: str) -> str:
+        names = [quoted(name) for name in end.names]
+        rows = ((one, self._writing(one, self._columns(one, end), names)) for one in self.targets if one.at(end))
+        return " UNION ALL ".join(f"SELECT {one.number} AS t, u.n, k.* {own} AND {state}" for one, own in rows if own)
+
+    def _of_foreign_key(self, key: ForeignKey) -> Iterator[str]:
+        keys = [f"k{at}" for at in range(len(key.operators))]
+
+        def joined(parents: list[str], children: list[str], operators: tuple[str, ...] = key.operators) -> str:
+            return all_of(" ".join(parts) for parts in zip(parents, operators, children, strict=True))
+
+        def of(alias: str, names: list[str] = keys) -> list[str]:
+            return [f"{alias}.{name}" for name in names]
+
+        def lookup(end: End, condition: str) -> str:
+            return f"LATERAL (SELECT t.tableoid AS oid, t.ctid AS tid FROM {end.relation} t WHERE {condition} OFFSET 0)"
+
+        parents, children = (of("t", [quoted(name) for name in end.names]) for end in (key.parent, key.child))
+        going, following = self._leaving_at(key.parent), self._leaving_at(key.child)
+        # A child must not join another row that has taken the key of its parent.
+        coming, wanting = (
+            self._writing_at(key.parent, f"({_DUE} OR NOT u.has AND u.state <> '')"),
+            self._writing_at(key.child, _DUE),
+        )
+        if going:
+            self.is_referred.update(one.number for one in self.targets if one.at(key.parent))
+            yield (
+                f"SELECT p.t, p.n, {'f.t, f.n' if following else _NOBODY}, {literal(REFERRED.format(key.child.label))}, false\n"
+                f"    FROM ({going}) p CROSS JOIN {lookup(key.child, joined(of('p'), children))} c"
+                + f"\n    LEFT JOIN ({following}) f ON (f.oid, f.tid) = (c.oid, c.tid)"
+                * bool(following)
+            )
+        if going and coming and wanting:
+            why = literal(f"another of these rows gets its value, and the foreign key of {key.child.label} would act on that")
+            yield (
+                f"SELECT p.t, p.n, {_NOBODY}, {why}, false FROM ({going}) p\n"
+                f"    JOIN ({coming}) s ON {joined(of('p'), of('s'), key.parent_operators)}\n"
+                f"    WHERE CASE WHEN p.had THEN {key.acts_on_update} ELSE {key.acts_on_delete and not self.deletes_first} END"
+            )
+        if wanting:
+            why = literal(f"the row of {key.parent.label} that it referred to does not return")
+            doubts = ["p.tid IS NULL", *["s.n IS NOT NULL"] * bool(coming), *["g.n IS NOT NULL"] * bool(going)]
+            yield (
+                f"SELECT c.t, c.n, {'s.t, s.n' if coming else _NOBODY}, {why}, false FROM ({wanting}) c\n"
+                f"    LEFT JOIN {lookup(key.parent, joined(parents, of('c')))} p ON true"
+                + f"\n    LEFT JOIN ({coming}) s ON {joined(of('s'), of('c'))}" * bool(coming)
+                + f"\n    LEFT JOIN ({going}) g ON (g.oid, g.tid) = (p.oid, p.tid)" * bool(going)
+                + f"\n    WHERE num_nulls({', '.join(of('c'))}) = 0 AND {any_of(doubts)}"
+            )
+
+    def _of_moves(self) -> Iterator[str]:
+        for (label, members), group in zip(self._moving.items(), self._groups, strict=False):
+            why = literal(f"no stable key pairs the old and new rows of {label}, and another of them has a conflict")
+            for number in (one.number for one in members if one.number in self.sources):
+                yield f"SELECT {group}, 0, {number}, n, '', false FROM found_{number}"
+                yield f"SELECT {number}, n, {group}, 0, {why}, false FROM found_{number}"
+
+    def _of_copies(self, lost_from: str) -> Iterator[str]:
+        """An inserted row may be the only copy of a deleted one, as in an archive, which may have a key of its own."""
+        groups: dict[tuple[str, ...], int] = {}
+        origins = [one for one in self.targets if one.counts.deleted]
+
+        def digest(target: Target, image: str, names: tuple[str, ...]) -> str:
+            return f"hashtextextended(ROW({', '.join(f'{image}{target.fields[name].number}' for name in names)})::text, 0)"
+
+        for target in (one for one in self.targets if one.counts.inserted):
+            inserted = f"FROM {self.sources[target.number]} u WHERE NOT had"
+            if lost_from:
+                why = f"it may be the only copy of a row of {lost_from}: to delete it anyway, name the tables to undo"
+                yield f"SELECT {target.number}, n, {_NOBODY}, {literal(why)}, false {inserted}"
+            key = tuple(name for name, one in target.fields.items() if one in target.key_fields)
+            shared = {}
+            for origin in origins:
+                names = tuple(name for name in target.fields if name in origin.fields and name not in key) or key
+                if names and set(names) <= origin.fields.keys():
+                    shared[names] = (origin.table.label, *origin.table.ancestors)[-1]
+            for names, label in shared.items():
+                group, why = (
+                    groups.setdefault(names, next(self._groups)),
+                    f"it is a copy of a row of {label} that does not return",
+                )
+                yield f"SELECT {target.number}, n, {group}, {digest(target, 'm', names)}, {literal(why)}, false {inserted}"
+        for (names, group), origin in itertools.product(groups.items(), origins):
+            if set(names) <= origin.fields.keys():
+                deleted = f"FROM {self.sources[origin.number]} u WHERE NOT has"
+                yield f"SELECT {group}, {digest(origin, 'o', names)}, {origin.number}, n, '', false {deleted}"

@@ -1,0 +1,64 @@
+"""Finds the row versions that only one side of a difference has, a few megabytes of pages at a time."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+
+import numpy as np
+
+from neon_services.compute.jobs.history.difference import Difference, Side, block_ranges
+from neon_services.compute.jobs.history.undo.catalog import Attribute
+
+_BLOCKS_AT_ONCE = 1000  # the compute's cache keeps them from the search until their rows are read
+_VERSION = np.dtype([("block", ">u4"), ("item", ">u2"), ("xmin", ">u4")])
+_VERSIONS = """
+SELECT encode(string_agg(version, ''), 'hex') FROM unnest($1::bigint[], $2::bigint[]) run(first, next), LATERAL (
+  SELECT tidsend(t.ctid) || xidsend(t.xmin)
+  FROM ONLY {} t WHERE t.ctid >= format('(%s,0)', run.first)::tid AND t.ctid < format('(%s,0)', run.next)::tid OFFSET 0
+) found(version)
+"""
+_TID = b'"(0000000000,00000)",'
+
+
+@dataclass(frozen=True, slots=True)
+class Images:
+    name: str  #: "before" or "after"
+    side: Side
+    versions: np.ndarray
+
+    def query(self, columns: list[str]) -> str:
+        assert self.side.table is not None
+        text = np.tile(np.frombuffer(_TID, np.uint8), (len(self.versions), 1))
+        for name, end, digits in (("block", 12, 10), ("item", 18, 5)):
+            powers = 10 ** np.arange(digits - 1, -1, -1)
+            text[:, end - digits : end] += (self.versions[name].astype(np.int64)[:, None] // powers % 10).astype(np.uint8)
+        tids = text.tobytes()[:-1].decode()
+        return f"SELECT {', '.join(columns)} FROM ONLY {self.side.table.label} t WHERE t.ctid = ANY ('{{{tids}}}'::tid[])"
+
+    def value(self, name: str, one: Attribute) -> str:
+        """The SQL of a field's image."""
+        return self.side.columns[name] + f"::{one.carrier}" * (one.carrier != one.base)
+
+
+async def _versions(side: Side, blocks: np.ndarray) -> np.ndarray:
+    if side.table is None or not len(blocks):
+        return np.zeros(0, _VERSION)
+    ((found,),) = await side.past.read(_VERSIONS.format(side.table.label), *block_ranges(blocks))
+    return np.frombuffer(bytes.fromhex(found or ""), _VERSION)
+
+
+async def images_of(difference: Difference, progress: Callable[[str], None]) -> AsyncIterator[Images]:
+    """Within one file, a version with the same place and the same creator is the same."""
+    sides = {"before": difference.before, "after": difference.after}
+    sizes = [await side.size() for side in sides.values()]
+    blocks = np.arange(max(sizes)) if difference.blocks is None else difference.blocks.astype(np.int64)
+    for at in range(0, len(blocks), _BLOCKS_AT_ONCE):
+        progress(f"reading {difference.table.label}: {at:,} of {len(blocks):,} pages")
+        some = blocks[at : at + _BLOCKS_AT_ONCE]
+        old, new = await asyncio.gather(*(_versions(s, some[some < n]) for s, n in zip(sides.values(), sizes, strict=True)))
+        if difference.has_one_file:
+            whole = [one.view(f"S{_VERSION.itemsize}") for one in (old, new)]
+            old, new = old[~np.isin(whole[0], whole[1])], new[~np.isin(whole[1], whole[0])]
+        for (name, side), versions in zip(sides.items(), (old, new), strict=True):
+            if len(versions):
+                yield Images(name, side, versions)

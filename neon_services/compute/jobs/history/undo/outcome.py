@@ -1,0 +1,118 @@
+"""Counts the changes of an undo, and lists its conflicts with their old, mistaken and present values."""
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable
+
+from neon_services.compute.jobs.history.undo.changes import counting
+from neon_services.compute.jobs.history.undo.conflicts import CHANGED
+from neon_services.compute.jobs.history.undo.plan import Plan
+from neon_services.compute.jobs.history.undo.sequences import OF_COLUMN
+from neon_services.compute.jobs.history.undo.target import Target
+from neon_services.compute.jobs.history.undo.text import literal
+from neon_services.protocols.row_history import Conflict, Report, RowChange, UndoneTable
+
+Rows = list[tuple[str | None, ...]]
+#: Runs a query that can use the targets' changes.
+Ask = Callable[[str], Awaitable[Rows]]
+
+_LISTED_BYTES = 8 << 20
+_SUMMARY = """
+SELECT t, action, reason, to_json(clashes), count(*), json_agg(n) FILTER (WHERE rank <= {limit})
+FROM (SELECT *, row_number() OVER (ORDER BY t, n) AS rank FROM {plan} WHERE action = 'skip'
+  UNION ALL SELECT *, NULL FROM {plan} WHERE action <> 'skip') u GROUP BY t, action, reason, clashes
+"""
+
+
+async def count_changes(plan: Plan, ask: Ask) -> None:
+    """Raises Objection."""
+    for target in plan.targets:
+        inserted, updated, deleted, *of_fields = (int(text or 0) for text in (await ask(counting(target)))[0])
+        columns = {name: count for name, count in zip(target.fields, of_fields, strict=True) if count}
+        target.counts = UndoneTable(target.table.label, inserted, updated, deleted, columns)
+    plan.review()
+    plan.notes += plan.sequences.notes()
+    for target in (one for one in plan.targets if one.counts.deleted and not one.is_dropped):
+        tables = f"ARRAY[{', '.join(map(literal, (target.table.label, *target.table.ancestors)))}]"
+        for one in (one for one in target.key_fields if one.has_default and one.base in ("smallint", "integer", "bigint")):
+            last = f"(SELECT max(o{one.number}) FROM {target.changes})"
+            for (label,) in await ask(OF_COLUMN.format(last=last, tables=tables, name=literal(one.name))):
+                if label not in plan.sequences.restarted:
+                    plan.notes.append(f"sequence {label} is behind the rows that return: advance it with setval")
+
+
+def summary(plan: str, limit: int) -> str:
+    """A query for ``Outcome.add``, of a table like ``undo_plan``."""
+    return _SUMMARY.format(plan=plan, limit=limit)
+
+
+def beside_present(target: Target) -> str:
+    """The changes as ``u``, and their present rows as ``t``."""
+    if target.key is None:
+        return f"{target.changes} u, (SELECT NULL AS tid{''.join(f', NULL AS p{one.number}' for one in target.attributes)}) t"
+    row = f"SELECT * FROM {target.present} t WHERE {target.has_key('t.p', 'u.m')} OFFSET 0"
+    return f"{target.changes} u LEFT JOIN LATERAL ({row}) t ON true"
+
+
+class Outcome:
+    def __init__(self, plan: Plan) -> None:
+        self._plan, self._targets = plan, {one.number: one for one in plan.targets}
+        self._listed: dict[int, dict[int, tuple[str, list[str]]]] = defaultdict(dict)
+        self._clashes: dict[int, Counter[str]] = defaultdict(Counter)
+
+    @property
+    def conflicts(self) -> int:
+        return sum(one.counts.skipped for one in self._targets.values())
+
+    @property
+    def undone(self) -> int:
+        return sum(one.counts.undone for one in self._targets.values())
+
+    def add(self, rows: Rows) -> None:
+        for t, action, reason, clashes, rows_text, listed in rows:
+            target, count = self._targets[int(t or 0)], int(rows_text or 0)
+            if action == "none":
+                target.counts.already_undone += count
+            elif action != "skip":
+                target.counts.undone += count
+            else:
+                columns = json.loads(clashes or "[]") if reason == CHANGED else []
+                target.counts.skipped += count
+                self._clashes[target.number].update(dict.fromkeys(columns, count))
+                self._listed[target.number] |= dict.fromkeys(json.loads(listed or "[]"), (reason or "", columns))
+
+    async def fill(self, report: Report, ask: Ask) -> None:
+        report.undo, report.conflict_count, report.conflicts = [one.counts for one in self._plan.targets], self.conflicts, []
+        for number, listed in sorted(self._listed.items()):
+            report.conflicts += await self._conflicts(self._targets[number], ask) if listed else []
+            self._plan.notes += self._advice(self._targets[number])
+
+    def _advice(self, target: Target) -> list[str]:
+        """A column that a trigger sets at every update, such as a time, conflicts in every row that was written since."""
+        clashes = self._clashes[target.number]
+        most = max(clashes.values(), default=0)
+        others = [one.name for one in target.updated if clashes[one.name] < most]
+        if not most or not others:
+            return []
+        frequent = [name for name, count in clashes.items() if count == most]
+        options = " ".join(f"--except-column {name}" for name in frequent)
+        return [
+            f"{most:,} rows of {target.table.label} have a later change of {', '.join(frequent)}:"
+            f" to keep that and still restore {', '.join(others)}, use {options}"
+        ]
+
+    async def _conflicts(self, target: Target, ask: Ask) -> list[Conflict]:
+        listed, names, found = self._listed[target.number], list(target.fields), []
+        values = "".join(f", {start}{one.number}" for start in ("u.o", "u.m", "t.p") for one in target.fields.values())
+        rows = (
+            f"SELECT u.n, u.had, u.has, t.tid IS NOT NULL AS is_there{values} FROM {beside_present(target)}"
+            f" WHERE u.n = ANY ('{{{','.join(map(str, listed))}}}')"
+        )
+        sized = f"SELECT *, sum(length(ROW(u.*)::text)) OVER (ORDER BY n) AS size FROM ({rows}) u"
+        for n, *row, _ in await ask(f"SELECT * FROM ({sized}) u WHERE size <= {_LISTED_BYTES // len(self._listed)} ORDER BY n"):
+            old, mistaken, present = (
+                dict(zip(names, row[3 + at * len(names) :], strict=False)) if row[at] == "t" else None for at in range(3)
+            )
+            reason, columns = listed[int(n or 0)]
+            found.append(Conflict(target.table.label, reason, RowChange(old, mistaken), present, columns))
+        return found

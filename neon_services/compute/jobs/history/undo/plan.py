@@ -1,0 +1,161 @@
+"""Decides which tables an undo has, and notes what it leaves out."""
+
+from msgspec.structs import replace
+
+from neon_services.compute.jobs.history.difference import Difference
+from neon_services.compute.jobs.history.past import Objection, Past, Table
+from neon_services.compute.jobs.history.undo.catalog import Attribute, Rules, attributes_of, rules_of
+from neon_services.compute.jobs.history.undo.sequences import Sequences
+from neon_services.compute.jobs.history.undo.step import switches_of
+from neon_services.compute.jobs.history.undo.target import Target
+from neon_services.compute.jobs.history.undo.user_types import altered, user_types
+from neon_services.compute.sessions import column, exists
+from neon_services.protocols.row_history import Order
+
+COLUMNS_MAX = 750  # a change has each column twice, and a row of Postgres at most 1,600
+Fields = dict[str, Attribute]
+
+
+class LeftOut(Exception):
+    """The text says why a table is not undone."""
+
+
+def _refuse_ddl(difference: Difference, *, has_ddl: bool) -> Table:
+    """The table before the mistake. Raises LeftOut."""
+    old, new = difference.before.table, difference.after.table
+    if old is None:
+        raise LeftOut("the transaction has created it")
+    if difference.gap:
+        raise LeftOut(difference.gap)
+    if old.extension and has_ddl:  # TimescaleDB crashes if its catalog lists a chunk that is not as it has made it
+        raise LeftOut(f"it belongs to extension {old.extension}, and may describe DDL of the transaction, which is not undone")
+    if new is None and old.is_chunk:
+        raise LeftOut(f"it is a dropped chunk: copy its rows into {old.parents[0]} from a branch of that time")
+    if new is not None and (
+        [one.type for one in old.columns] != [one.type for one in new.columns]
+        or list(difference.before.columns) != list(difference.after.columns)
+    ):
+        raise LeftOut("the transaction has altered its columns")
+    if len(old.columns) > COLUMNS_MAX:
+        raise LeftOut(f"it has more than {COLUMNS_MAX} columns: copy its rows from a branch of that time")
+    return old
+
+
+class Plan:
+    def __init__(self, present: Past, order: Order) -> None:
+        self.present, self.order = present, order
+        self.targets: list[Target] = []
+        self.notes: list[str] = []
+        self.lost_from = ""  #: a table whose deleted rows do not return
+        self.sequences = Sequences()
+        self._unknown_columns = {*order.columns, *order.except_columns}
+
+    async def target_of(self, difference: Difference, *, has_ddl: bool) -> tuple[Target, Fields]:
+        """With the fields by their names in this difference. Raises LeftOut."""
+        old, new = _refuse_ddl(difference, has_ddl=has_ddl), difference.after.table
+        then = new or old
+        now = next((one for one in self.present.tables if (one.oid == new.oid if new else one.label == old.label)), None)
+        if now is None and new is not None:
+            raise LeftOut("it has been dropped since")
+        attributes = await attributes_of(self.present, now) if now else await self._bare(difference.before.past, old)
+        numbers = {one.number if new else one.name: one.number for one in (now or old).columns}
+        by_number = {one.number: one for one in attributes}
+        fields = {
+            one.name: by_number[numbers[own]] for one in then.columns if (own := one.number if new else one.name) in numbers
+        }
+        types = {}
+        if now is not None:
+            # A cast to another length or precision would cut values silently.
+            present = {one.number: (one.type_oid, one.modifier) for one in now.columns}
+            if any(
+                present[fields[one.name].number] != (one.type_oid, one.modifier) for one in then.columns if one.name in fields
+            ):
+                raise LeftOut("the type of a column has changed since")
+            types = await user_types(self.present, now)
+            for side in (difference.before, difference.after):
+                if why := altered(await user_types(side.past, side.table), types):
+                    raise LeftOut(why)
+        if not set(difference.result.key) <= fields.keys():
+            raise LeftOut("its key has been dropped since")
+        rules = await rules_of(self.present, now, self.order.role) if now else Rules()
+        wanted = sorted(fields[name].number for name in difference.result.key)
+        key = next((one for one in rules.uniques if wanted and sorted(one.key) == wanted), None)
+        target = Target(len(self.targets) + 1, now or old, attributes, fields, rules, key, [], types=types, is_dropped=not now)
+        self._choose_columns(target)
+        if lost := [one.name for one in then.columns if one.name not in fields]:
+            self.notes.append(f"{target.table.label} has no column for the values of {', '.join(lost)}, so those do not return")
+        if new is not None and new.file != target.table.file:
+            warning = "the undo does not repeat a conversion by ALTER COLUMN ... USING"
+            self.notes.append(f"{target.table.label} has been rewritten or truncated since: {warning}")
+        target = await self._enter(target)
+        target.runs += 1
+        target.unpaired_updates += difference.most_rekeyed if key else difference.most_updated
+        return target, fields
+
+    async def _bare(self, past: Past, table: Table) -> list[Attribute]:
+        """The columns with which a dropped table returns. Their types and collations may have been dropped with it."""
+        found, admin = [], self.present.admin
+        for one in await attributes_of(past, table):
+            if await exists(admin, "WHERE to_regtype(%s) IS NULL", one.type):
+                self.notes.append(f"column {one.name} of {table.label} returns as text, because type {one.type} is gone")
+                one = replace(one, type="text", base="text", modifier=-1, parts=(), has_binary_form=False)
+            found.append(replace(one, generated=None, is_identity=False, collation=""))
+        return found
+
+    def _choose_columns(self, target: Target) -> None:
+        """Raises LeftOut."""
+
+        def is_named(one: Attribute, names: list[str]) -> bool:
+            tables = {name: name.removesuffix(f".{one.name}") for name in names if name.endswith(f".{one.name}")}
+            own = {one.name}.intersection(names) | {name for name, table in tables.items() if target.table.is_among([table])}
+            self._unknown_columns -= own
+            return bool(own)
+
+        order = self.order
+        named = [one for one in target.fields.values() if is_named(one, order.columns) or not order.columns]
+        excepted = [one for one in target.fields.values() if is_named(one, order.except_columns) and target.key]
+        target.restored = [one for one in named if one not in excepted and not one.generated]
+        target.only_updates = bool(order.columns)
+        if order.columns and not target.restored:
+            raise LeftOut("it has none of the named columns")
+        if order.columns and target.key is None:
+            raise LeftOut("it has no key, so it can be undone only by whole rows")
+
+    async def _enter(self, target: Target) -> Target:
+        """The target that earlier transactions have made for this table, or this one. Raises LeftOut."""
+        label = target.table.label
+        if earlier := next((one for one in self.targets if one.table.label == label), None):
+            if (list(earlier.fields.values()), earlier.key) != (list(target.fields.values()), target.key):
+                raise LeftOut("its columns or its key have changed between the transactions: undo the later ones first")
+            return earlier
+        self.targets.append(target)
+        if target.is_dropped:
+            admin = self.present.admin
+            self.notes.append(f"{label} returns with its rows only: no keys, defaults, indexes, policies or grants")
+            self.notes += (f"{label} was a partition: attach it to {parent}" for parent in target.table.ancestors[:1])
+            target.lacks_schema = not await exists(admin, "FROM pg_namespace WHERE nspname = %s", target.table.schema)
+        else:
+            (target.pages,) = await column(self.present.admin, "SELECT pg_relation_size(%s::oid) / 8192", str(target.table.oid))
+        return target
+
+    def check_columns(self) -> None:
+        """After all differences. Raises Objection."""
+        if self._unknown_columns:
+            raise Objection(f"no table that can be undone has a column {min(self._unknown_columns)}: check the name")
+
+    def review(self) -> None:
+        """After the changes are counted. Raises Objection."""
+        self.targets = [one for one in self.targets if one.counts.total]
+        if self.order.columns:
+            self.notes.append("only updates of the named columns are undone, so inserted and deleted rows stay as they are")
+        for target in self.targets:
+            label = target.table.label
+            if target.table.is_chunk and switches_of(target, fire_triggers=self.order.fire_triggers):
+                raise Objection(f"TimescaleDB cannot disable the triggers of {target.table.parents[0]}: use --fire-triggers")
+            if target.counts.deleted and target.key is None:
+                self.notes.append(f"{label} has no key, so a second run would insert its rows again")
+            if target.counts.deleted and len(target.attributes) > len(target.fields):
+                self.notes.append(f"{label} has newer columns, in which a row that returns gets the default")
+            for one in target.fields.values() if target.counts.deleted else target.updated:
+                if "xml" in one.parts and one.carrier == one.base:
+                    self.notes.append(f"column {one.name} of {label} has XML inside another type, which loses its declaration")

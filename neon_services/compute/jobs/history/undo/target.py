@@ -1,0 +1,110 @@
+"""A table that an undo writes, and the names of its parts in SQL.
+
+For the column with the number 3, ``c3`` is its image, ``o3`` its old value, ``m3`` the mistaken one, ``p3`` the present one,
+and ``w3`` the wanted one, which the row has after the undo. A change ``had`` a row before the mistake and ``has`` one after it.
+Its array ``d`` says for each field whether the undo restores that.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from neon_services.compute.jobs.history.past import Table, quoted
+from neon_services.compute.jobs.history.undo.catalog import Attribute, End, Rules, Unique
+from neon_services.compute.jobs.history.undo.user_types import UserType
+from neon_services.protocols.row_history import UndoneTable
+
+#: Equal values of these types have equal bytes.
+_SIMPLE = {"smallint", "integer", "bigint", "boolean", "uuid", "date", "bytea"}
+_SIMPLE |= {f"timestamp {zone} time zone" for zone in ("with", "without")}
+
+
+def same(one: Attribute, left: str, right: str, *, is_stored: bool = False) -> str:
+    """Many types have no equality, and that of others ignores differences, so this compares bytes.
+
+    A value that ``is_stored`` in the table can have other bytes than its image, such as an array's unused bitmap.
+    """
+    if one.carrier in _SIMPLE:
+        return f"({left} IS NOT DISTINCT FROM {right})"
+    if one.carrier == "text" or (one.carrier.partition("(")[0] == "character varying" and not one.carrier.endswith("]")):
+        return f'({left} COLLATE "C" IS NOT DISTINCT FROM {right})'
+    texts = f" OR ROW({left})::text = ROW({right})::text" * is_stored
+    return f"(record_image_eq(ROW({left}), ROW({right})){texts})"
+
+
+def any_of(conditions: Iterable[str]) -> str:
+    return f"({' OR '.join(conditions) or 'false'})"
+
+
+def all_of(conditions: Iterable[str]) -> str:
+    return f"({' AND '.join(conditions) or 'true'})"
+
+
+@dataclass(slots=True)
+class Target:
+    number: int
+    table: Table  #: as it is now, or was before it was dropped
+    attributes: list[Attribute]
+    fields: dict[str, Attribute]  #: the columns that the images have, by their names then
+    rules: Rules
+    key: Unique | None
+    restored: list[Attribute]  #: the fields whose updates the undo takes back
+    only_updates: bool = False
+    is_dropped: bool = False
+    lacks_schema: bool = False
+    types: dict[int, UserType] = field(default_factory=dict)
+    runs: int = 0  #: with images
+    unpaired_updates: float = 0  #: at most so many show as a deleted and an inserted row
+    counts: UndoneTable = field(default_factory=lambda: UndoneTable(""))
+    pages: int = 0
+
+    @property
+    def changes(self) -> str:
+        return f"undo_{self.number}"
+
+    @property
+    def images(self) -> str:
+        return f"undo_images_{self.number}"
+
+    @property
+    def key_fields(self) -> list[Attribute]:
+        return [one for number in (self.key.key if self.key else ()) for one in self.attributes if one.number == number]
+
+    @property
+    def updated(self) -> list[Attribute]:
+        """The fields that the undo restores in any updated row."""
+        return [one for name, one in self.fields.items() if name in self.counts.columns]
+
+    @property
+    def present(self) -> str:
+        """The table's rows. Operators of enums do not take domains, so the columns have their base types."""
+        columns = "".join(f", {quoted(one.name)}::{one.base} AS p{one.number}" for one in self.attributes)
+        return f"(SELECT ctid AS tid{columns} FROM ONLY {self.table.label})"
+
+    def restores(self, one: Attribute) -> str:
+        return f"u.d[{list(self.fields.values()).index(one) + 1}]"
+
+    def has_key(self, left: str, right: str) -> str:
+        """Each is the start of a column's name, such as ``t.p``."""
+        assert self.key is not None
+        pairs = zip(self.key_fields, self.key.operators, strict=True)
+        return all_of(f"{left}{one.number}::{one.base} {equals} {right}{one.number}::{one.base}" for one, equals in pairs)
+
+    def text(self, start: str) -> str:
+        """A whole row, which stands for the key if there is none."""
+        return f'ROW({", ".join(f"{start}{one.number}::{one.carrier}" for one in self.fields.values())})::text COLLATE "C"'
+
+    def using(self, numbers: Iterable[int] | None) -> list[Attribute]:
+        """The columns that these depend on. None stands for all."""
+        used = [one for one in self.attributes if numbers is None or one.number in numbers]
+        return self.attributes if any(one.generated for one in used) else used
+
+    def touches(self, used: list[Attribute]) -> str:
+        """Whether the undo of an update changes any of these columns. Empty if none does."""
+        own = [self.restores(one) for one in self.updated if one in used]
+        return any_of(own) if own else ""
+
+    def at(self, end: End) -> list[Attribute]:
+        """Its columns of a foreign key; none if it is not at that end."""
+        if self.is_dropped or end.label not in (self.table.label, *self.table.ancestors):
+            return []
+        return [one for name in end.names for one in self.attributes if one.name == name]
