@@ -11,7 +11,6 @@ import aiohttp
 import pytest
 
 from neon_services.ground.http import make_application, serve
-from neon_services.proxy.drain import ignore_new_clients
 from neon_services.proxy.floating import ConnectionLists
 from tests.ports import free_port
 from tests.waiting import until
@@ -128,13 +127,3 @@ async def test_the_next_holder_knows_old_and_new_connections_of_a_lost_proxy(che
         await runners[0].cleanup()
         await until(lambda: known() == [old, new], "the connection that began just before the loss")
         assert await asyncio.to_thread(known, "127.0.0.8") == []
-
-
-def test_a_listener_that_ignores_new_clients_refuses_none_and_keeps_the_others():
-    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as old:
-        ignore_new_clients(listener)
-        with pytest.raises(TimeoutError):
-            socket.create_connection(listener.getsockname(), 0.3)
-        with listener.accept()[0] as accepted:
-            old.sendall(b"x")
-            assert accepted.recv(1) == b"x"

@@ -117,6 +117,18 @@ def test_endpoints_get_the_time_to_shut_down(uninstall: ModuleType, tmp_path: Pa
             process.communicate()
 
 
+def test_no_unit_offers_a_directory_of_the_system_to_a_purge() -> None:
+    """A purge deletes what a unit may write to."""
+    templates = Path(__file__).parents[3].glob("roles/*/templates/*.service.j2")
+    paths = [
+        line.partition("=")[2]
+        for one in templates
+        for line in one.read_text().splitlines()
+        if line.startswith("ReadWritePaths=")
+    ]
+    assert paths and [path for path in paths if not path.lstrip("-").startswith("{{")] == []
+
+
 def test_the_bucket_is_never_purged(uninstall: ModuleType) -> None:
     store, pages = Path("/data/objects"), Path("/data/pages")
     found = {"object_store.service": [store], "pageserver@1.service": [pages]}
