@@ -1,4 +1,4 @@
-"""compute_ctl with ``spec.history``: answers one order, and writes the report for the agent. Only an applied undo changes data."""
+"""compute_ctl with ``spec.history``: answers one order with a report for the agent. Only an applied undo changes data."""
 
 import asyncio
 import itertools

@@ -34,7 +34,8 @@ _PRINTING = """FOR found IN SELECT reason, {values} FROM (SELECT n, reason FROM 
     {label}, found.reason, found.old, found.mistaken, found.present;
 END LOOP;"""
 _TOTALS = """SELECT count(*) FILTER (WHERE action NOT IN ('skip', 'none')) AS undone,
-  count(*) FILTER (WHERE action = 'skip') AS skipped, count(*) FILTER (WHERE action = 'none') AS earlier INTO found FROM undo_plan;
+  count(*) FILTER (WHERE action = 'skip') AS skipped, count(*) FILTER (WHERE action = 'none') AS earlier
+INTO found FROM undo_plan;
 RAISE NOTICE 'rows undone: %, skipped for conflicts: %, already undone: %', found.undone, found.skipped, found.earlier;"""
 
 
