@@ -1,7 +1,11 @@
 """Transactions, their undo and the data diff."""
 
+from datetime import UTC, datetime, timedelta
+
 import pytest
 from playwright.sync_api import expect
+
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long]
 
@@ -18,21 +22,54 @@ def test_a_mistake_is_found_tried_on_a_branch_and_undone(tab, project):
     tab.photograph("transactions")
     tab.click("Show", tab.row("3 updated"))
     expect(tab.row("<b>x").locator("del, ins")).to_have_text(["10", "0"])
-    tab.click("Prepare undo")
+    tab.click("Show SQL and conflicts")
     expect(tab.main).to_contain_text("Conflicts in 1 row. Resolve them")
-    assert not tab.main.get_by_role("button", name="Apply…").count()
+    expect(tab.row("changed or deleted").locator(".bad")).to_have_text(["30", "0", "7"])
+    tab.click("Apply…")
+    tab.submit("Apply undo")
+    expect(tab.main).to_contain_text("Nothing has been changed.")
     tab.main.get_by_label("Leave out the rows").check()
-    tab.click("Prepare undo")
+    tab.click("Show SQL and conflicts")
+    expect(tab.main).to_contain_text("(1, 'before', '1', '10', '<b>x')")
     tab.click("Try on a new branch")
-    expect(tab.main).to_contain_text("It worked on undo-")
+    expect(tab.main).to_contain_text("It worked on a new branch")
     (trial,) = (branch["id"] for branch in project.branches().values() if branch["id"] != project.main)
     assert project.sql(cents, trial) + project.sql(cents) == [([10, 20, 7],), ([0, 0, 7],)]
     tab.photograph("undo")
     tab.click("Apply…")
     tab.submit("Apply undo")
+    expect(tab.main).to_contain_text("The undo is committed on main.")
     assert project.sql(cents) == [([10, 20, 7],)]
 
     project.sql("DELETE FROM prices WHERE id = 2", trial)
     tab.open(f"{project.path}/changes?branch={trial}")
     tab.click("Compare")
     expect(tab.main.get_by_role("cell")).to_have_text(["deleted", "2", "20", "NULL"])
+
+
+def test_several_transactions_and_a_period_are_undone(tab, project):
+    project.sql("CREATE TABLE t (id int PRIMARY KEY, a int, b int); INSERT INTO t VALUES (1, 0, 0), (2, 0, 0), (3, 0, 0)")
+    since = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=1)
+    wait_until(lambda: datetime.now(UTC) > since, "the next second")
+    for statement in ("SET a = 1 WHERE id = 1", "SET a = 2, b = 2 WHERE id < 3", "SET b = 3 WHERE id = 3"):
+        project.sql(f"UPDATE t {statement}")
+    tab.open(f"{project.path}/transactions")
+    local = "(ms) => new Date(ms - new Date(ms).getTimezoneOffset() * 60000).toISOString().slice(0, 19).replace(/:00$/, '')"
+    tab.main.get_by_label("From").fill(tab.main.evaluate(f"(_, ms) => ({local})(ms)", since.timestamp() * 1000))
+    tab.main.get_by_label("Table", exact=True).fill("t")
+    tab.click("List transactions")
+    tab.row("2 updated").get_by_role("checkbox").check()
+    tab.main.get_by_role("checkbox").last.check()
+    tab.click("Undo the chosen…")
+    tab.main.get_by_label("Only these columns").fill("a")
+    tab.main.get_by_label("Apply in batches").check()
+    tab.click("Apply…")
+    tab.submit("Apply undo")
+    expect(tab.main).to_contain_text("The undo is committed")
+    assert project.sql("TABLE t ORDER BY id") == [(1, 0, 2), (2, 0, 2), (3, 0, 3)]
+    tab.click("Back to the list")
+    tab.click("Undo the period…")
+    tab.click("Apply…")
+    tab.submit("Apply undo")
+    expect(tab.main).to_contain_text("The undo is committed")
+    assert project.sql("TABLE t ORDER BY id") == [(n, 0, 0) for n in (1, 2, 3)]

@@ -1,72 +1,98 @@
-// The conflicts and the SQL of an undo, which runs as the chosen role on a new branch or on its own.
+// An undo's options, its three ways to run, and its conflicts.
 
-import { change, now } from "../lib/api.js";
-import { Connection } from "../lib/connection.js";
-import { download, fill, h } from "../lib/dom.js";
+import { download, h } from "../lib/dom.js";
 import { highlight } from "../lib/editor.js";
-import { count, stamp } from "../lib/format.js";
-import { confirmLoss } from "../lib/forms.js";
-import { changesTable } from "../lib/row_history.js";
-import { runScript } from "../lib/sql.js";
-import { button, card, code, status, warning, writeButton } from "../lib/ui.js";
+import { count, number } from "../lib/format.js";
+import { checkbox, confirmLoss, field, form, input } from "../lib/forms.js";
+import { conflictsTable, listOf, showJob, summary } from "../lib/row_history.js";
+import { button, card, code, status, table, warning, writeButton } from "../lib/ui.js";
+
+/** @typedef {import("../lib/connection.js").Connection} Connection */
+/** @typedef {import("../lib/row_history.js").Report} Report */
 
 const SHOWN_CHARACTERS = 20_000;
-const TRIAL_LIFE_MS = 86_400_000;
 
-/** @param {Connection} connection @param {string} sql */
-async function run(connection, sql) {
-  // Leaving the page does not cancel it, because the user could not tell whether it had committed.
-  const { error } = await connection.use((uri) => runScript(uri, sql, new AbortController().signal));
-  if (error) throw error;
-}
-
-/** @param {Connection} connection @param {string} sql */
-async function tryOnBranch({ context, login }, sql) {
-  const wanted = { parent_id: context.branch.id, name: `undo-${stamp(now())}`, expires_at: new Date(now() + TRIAL_LIFE_MS) };
-  const path = `${context.projectPath}/branches`;
-  const { branch, endpoints } = await change("POST", path, { branch: wanted, endpoints: [{ type: "read_write" }] });
-  const there = { branch, branchPath: `${path}/${branch.id}`, branchEndpoints: endpoints, query: new URLSearchParams() };
-  const databases = [{ name: login.database_name }];
-  await run(new Connection({ project: context.project, ...there }, databases, [login.role_name]), sql);
-  const link = h("a.button.small", { href: context.link("changes", { branch: branch.id }) }, "See its data diff");
-  return [status(`It worked on ${branch.name}, which expires in a day.`, "good"), link];
-}
-
-/** @param {Connection} connection @param {string} sql */
-function sqlCard(connection, sql) {
-  const [{ branch }, { database_name: database, role_name: role }] = [connection.context, connection.login];
-  const outcome = h(".toolbar", h("span.muted", "It has not run yet."));
-  const losses = [
-    `The SQL changes ${database} on ${branch.name}, as ${role}. Writers of these tables may wait until it commits.`,
-    "If one of its rows has changed meanwhile, it fails and changes nothing.",
-  ];
-  const apply = () =>
-    confirmLoss({ title: "Apply the undo", losses, typed: branch.protected ? branch.name : "", label: "Apply undo" }, async () => {
-      await run(connection, sql);
-      fill(outcome, status(`The undo is committed on ${branch.name}.`, "good"));
-      for (const one of runners) if (one) one.remove();
-    });
-  const runners = [
-    writeButton("Try on a new branch", async () => fill(outcome, await tryOnBranch(connection, sql)), "small"),
-    connection.endpoint.value && writeButton("Apply…", apply, "small.primary"),
-  ];
+/** @param {string} sql */
+function sqlCard(sql) {
   const rest = sql.length > SHOWN_CHARACTERS && "\n… Download it to read the rest.";
   const save = button("Download", () => download("undo.sql", [sql]), "small");
-  return card("Undo", [save, runners], outcome, code([highlight(sql.slice(0, SHOWN_CHARACTERS)), rest]));
+  return card("SQL", save, code([highlight(sql.slice(0, SHOWN_CHARACTERS)), rest]));
 }
 
-/** @param {Connection} connection @param {import("../lib/row_history.js").Report} report */
-export function undoView(connection, { sql, conflicts, conflict_count: conflicting }) {
-  const advice = sql === undefined ? "Resolve them, or leave them out and prepare again." : "The undo leaves them as they are.";
-  const tables = [...new Set(conflicts.map(({ table }) => table))].map((table) => {
-    const own = conflicts.filter((one) => one.table === table);
-    const [rows, reasons] = [own.map(({ row }) => row), own.map(({ reason }) => reason)];
-    return card(`Conflicts in ${table}`, null, changesTable(rows, reasons));
-  });
+/** @param {Connection} connection @param {string} [branch] on which the undo is committed */
+function verdict({ context }, branch) {
+  if (!branch) return h("span.muted", "Nothing has been changed.");
+  if (branch === context.branch.id) return status(`The undo is committed on ${context.branch.name}.`, "good");
+  const link = h("a.button.small", { href: context.link("changes", { branch }) }, "See its data diff");
+  return [status("It worked on a new branch, which expires in a day.", "good"), link];
+}
+
+/** @param {Connection} connection @param {Report} report */
+function reportView(connection, { sql, conflicts, conflict_count: conflicting, undo, applied_to: branch }) {
+  const isRefused = sql === undefined && !branch;
+  const advice = isRefused ? "Resolve them, or leave them out." : "The undo leaves them as they are.";
+  const more = conflicts.length < conflicting && ` The first ${number(conflicts.length)} are listed.`;
+  /** @type {Record<string, (one: any) => import("../lib/dom.js").Content>} */
+  const columns = {
+    Table: (one) => [one.table, h("small.muted", summary(one))],
+    "Restored columns": (one) => Object.keys(one.columns).join(", "),
+    [branch ? "Undone" : "Can be undone"]: (one) => number(one.undone),
+    "Already undone": (one) => number(one.already_undone),
+    Conflicts: (one) => number(one.skipped),
+  };
+  const listed = [...new Set(conflicts.map((one) => one.table))].map((name) =>
+    card(`Conflicts in ${name}`, null, conflictsTable(conflicts.filter((one) => one.table === name))),
+  );
   return [
-    conflicting > 0 && warning(`Conflicts in ${count(conflicting, "row")}. ${advice}`),
-    tables,
-    sql === "" && warning("There is no row that can be undone."),
-    sql && sqlCard(connection, sql),
+    undo.length
+      ? card("Result", null, h(".toolbar", verdict(connection, branch)), table(undo, columns))
+      : warning("There is no row that can be undone."),
+    conflicting > 0 && warning(`Conflicts in ${count(conflicting, "row")}. ${advice}`, more),
+    listed,
+    sql && sqlCard(sql),
   ];
+}
+
+/** @param {Connection} connection @param {object} subject the transactions or the period, as the API takes them */
+export function undoView(connection, subject) {
+  const [{ context }, place] = [connection, h("div")];
+  /** @param {object} [way] how it is applied; without that, the job returns SQL */
+  async function run(way) {
+    const values = Object.fromEntries(new FormData(/** @type {HTMLFormElement} */ (options)));
+    const body = {
+      ...connection.login,
+      ...subject,
+      columns: listOf(values.columns),
+      except_columns: listOf(values.except),
+      skip_conflicts: Boolean(values.skip),
+      fire_triggers: Boolean(values.fire),
+      ...(way && { ...way, in_batches: Boolean(values.batches), password: await connection.password() }),
+    };
+    showJob(context, place, "undo", body, (report) => reportView(connection, report));
+  }
+  function apply() {
+    const [{ name, protected: isProtected }, { database_name: database, role_name: role }] = [context.branch, connection.login];
+    const losses = [
+      `The undo changes ${database} on ${name}, as ${role}. It goes on if you leave this page.`,
+      "Unless it runs in batches, writers of these tables may wait until it commits.",
+    ];
+    confirmLoss({ title: "Apply the undo", losses, typed: isProtected ? name : "", label: "Apply undo" }, () => run({ apply: true }));
+  }
+  const fields = [
+    h("p.muted", "An undo restores the columns that the mistake has changed, and keeps later changes of the others."),
+    h(
+      ".fields",
+      field("Only these columns", input("columns", { placeholder: "All" }), "Separated by commas. Inserted and deleted rows then stay."),
+      field("Except these columns", input("except", { placeholder: "None" }), "Such as a time that a trigger sets."),
+    ),
+    checkbox("skip", "Leave out the rows that have conflicts"),
+    checkbox("fire", "Let triggers fire during the undo"),
+    checkbox("batches", "Apply in batches, so that writers wait less than a second. This leaves conflicts out"),
+  ];
+  const options = form(fields, "Show SQL and conflicts", () => run());
+  const runners = [
+    writeButton("Try on a new branch", () => run({ trial: true }), "small"),
+    writeButton("Apply…", apply, "small.primary"),
+  ];
+  return [card("Undo", runners, h(".padded", options)), place];
 }

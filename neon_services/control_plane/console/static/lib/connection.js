@@ -92,7 +92,7 @@ export class Connection {
     }
   }
 
-  async #password() {
+  async password() {
     return (await this.#knownPassword()) ?? (this.#typedPassword = await askPassword(this.role.value));
   }
 
@@ -114,7 +114,7 @@ export class Connection {
     const options = time ? `?options=${uriPart(`neon_timestamp:${new Date(time).toISOString()}`)}` : "";
     const target = `${time ? branch.id : this.endpoint.value}.${project.proxy_host}/${uriPart(this.database.value)}${options}`;
     try {
-      return await work(`postgresql://${uriPart(this.role.value)}:${uriPart(await this.#password())}@${target}`);
+      return await work(`postgresql://${uriPart(this.role.value)}:${uriPart(await this.password())}@${target}`);
     } catch (error) {
       if (error.code === "28P01") this.#typedPassword = undefined;
       throw error;

@@ -3,18 +3,22 @@
 import { change, get } from "./api.js";
 import { fill, h } from "./dom.js";
 import { count, number } from "./format.js";
-import { card, empty, loading, show, warning } from "./ui.js";
+import { button, card, empty, loading, show, warning } from "./ui.js";
 
 /** @typedef {Record<string, string | null>} Row */
 /** @typedef {{before: Row | null, after: Row | null}} RowChange */
 /** @typedef {{table: string, inserted: number, updated: number, deleted: number, replaced?: boolean}} Counts */
 /** @typedef {{id: string, xid: number, committed_at: string, rows: number, tables: Counts[], ddl: boolean, partial: boolean}} Transaction */
+/** @typedef {Counts & {columns: Record<string, number>, undone: number, already_undone: number, skipped: number}} UndoneTable */
+/** @typedef {{table: string, reason: string, row: RowChange, present: Row | null, columns: string[]}} Conflict */
 /**
  * @typedef {object} Report each kind of job sets some of these
  * @property {Transaction[]} transactions
  * @property {(Counts & {rows: RowChange[]})[]} tables
  * @property {string[]} notes
- * @property {{table: string, reason: string, row: RowChange}[]} conflicts
+ * @property {UndoneTable[]} undo
+ * @property {string} [applied_to]
+ * @property {Conflict[]} conflicts
  * @property {number} conflict_count
  * @property {string} [sql]
  */
@@ -26,13 +30,16 @@ const CELL_CHARACTERS = 300;
  * @param {(report: Report) => import("./dom.js").Content} view
  */
 export function showJob(context, place, kind, body, view) {
-  const progress = h(".card", loading("Starting…"));
+  const text = h("div", loading("Starting…"));
+  const progress = h(".card", text);
   async function run() {
     let job = await change("POST", `${context.branchPath}/history/${kind}`, body);
+    const path = `${context.branchPath}/history/jobs/${job.id}`;
+    progress.append(h(".toolbar", button("Cancel", () => change("DELETE", path), "small")));
     while (job.state === "running") {
       context.signal.throwIfAborted();
-      fill(progress, loading(`${job.progress ?? "working"}…`));
-      job = await get(`${context.branchPath}/history/jobs/${job.id}`);
+      fill(text, loading(`${job.progress ?? "working"}…`));
+      job = await get(path);
     }
     if (job.state === "failed") throw new Error(job.error);
     /** @type {Report} */
@@ -62,18 +69,37 @@ function cell({ before, after }, name) {
   return [was !== undefined && h("del.bad.toned", value(was)), " ", is !== undefined && h("ins.good.toned", value(is))];
 }
 
-/** @param {RowChange[]} rows @param {string[]} [labels] instead of the kind of each change */
-export function changesTable(rows, labels) {
+/** @param {string[]} titles @param {import("./dom.js").Content} lines */
+function grid(titles, lines) {
+  const head = titles.map((title) => h("th", { scope: "col" }, title));
+  return h(".scroll", h("table.changes", h("thead", h("tr", head)), h("tbody", lines)));
+}
+
+/** @param {RowChange[]} rows */
+function changesTable(rows) {
   const names = [...new Set(rows.flatMap(({ before, after }) => Object.keys({ ...before, ...after })))];
-  const head = ["Change", ...names].map((name) => h("th", { scope: "col" }, name));
-  const lines = rows.map((row, at) =>
+  const lines = rows.map((row) =>
     h(
       "tr",
-      h("td.muted", labels?.[at] ?? (!row.before ? "inserted" : row.after ? "updated" : "deleted")),
+      h("td.muted", !row.before ? "inserted" : row.after ? "updated" : "deleted"),
       names.map((name) => h("td", { "data-title": name }, cell(row, name))),
     ),
   );
-  return h(".scroll", h("table.changes", h("thead", h("tr", head)), h("tbody", lines)));
+  return grid(["Change", ...names], lines);
+}
+
+/** Each row before the mistake, after it and now, side by side. @param {Conflict[]} conflicts */
+export function conflictsTable(conflicts) {
+  const titles = ["Old", "Mistaken", "Present"];
+  const lines = conflicts.map(({ reason, row, present, columns }) => {
+    const field = (/** @type {[string, string | null]} */ [name, text]) =>
+      h("div", h("span.muted", `${name}: `), h(columns.includes(name) ? "span.bad.toned" : "span", value(text)));
+    const sides = [row.before, row.after, present].map((side, at) =>
+      h("td", { "data-title": titles[at] }, side ? Object.entries(side).map(field) : h("i", "no row")),
+    );
+    return h("tr", h("td.muted", reason), sides);
+  });
+  return grid(["Conflict", ...titles], lines);
 }
 
 /** @param {Report} report */
@@ -94,3 +120,5 @@ export function changedTables({ tables }) {
 export const moment = (text) => (text ? new Date(text).toISOString() : null);
 /** @param {string} text of the field for one table */
 export const onlyTable = (text) => (text.trim() ? [text.trim()] : []);
+/** @param {unknown} text of a field with names between commas */
+export const listOf = (text) => String(text).split(",").flatMap((name) => name.trim() || []);

@@ -1,0 +1,148 @@
+"""Undoes the data-changing transactions of Postgres's regression suite, each right after its commit.
+
+The tables must then equal those just before it, unless the undo has named a reason. psql runs the suite in single steps.
+The undos alternate between a trial on a new branch, and the SQL file in a transaction that is rolled back.
+
+Run as root: ``python -m tests.differential.undo.regression [--share 0.05] [TEST ...]``
+"""
+
+import argparse
+import os
+import random
+import re
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+import psycopg
+
+from neon_services.local.processes import make_directory
+from tests import seeds
+from tests.suites.sources import fetch_tests
+from tests.support.api_support import ApiProject
+from tests.support.control_plane_support import running_whole
+from tests.support.row_history import ask, position
+
+_DATABASE = "regression"
+_ASKED, _STEP = b"***(press return to proceed", b"***(Single step mode"
+_WRITES = re.compile(rb"(?is)\s*(begin|start|insert|update|delete|merge|truncate|copy .* from|with .*(insert|update|delete)\s)")
+_TABLES = """select format('%I.%I', nspname, relname), c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = relnamespace
+where relkind = 'r' and relpersistence = 'p' and c.oid >= 16384"""
+_DIGEST = "select {}, count(*), sum(hashtextextended(row(t.*)::text, 0)::numeric) from only {} t"
+_IS_IDLE = "select xact_start is null from pg_stat_activity where application_name = 'suite' and backend_type = 'client backend'"
+_FIXED = "set search_path = pg_catalog; set datestyle = iso; set extra_float_digits = 3; set lock_timeout = '2s'"
+
+
+def contents(session, labels=None):
+    session.execute(_FIXED)
+    labels = [label for label, _ in session.execute(_TABLES) if labels is None or label in labels]
+    query = " union all ".join(_DIGEST.format(at, label) for at, label in enumerate(labels))
+    return {labels[at]: digest for at, *digest in session.execute(query.encode())} if labels else {}
+
+
+class Judge:
+    def __init__(self, project):
+        self._project, self.verdicts, self.faults = project, Counter(), []
+        self._session = project.connect("root", database=_DATABASE)
+        self._session.prepare_threshold = None
+
+    def is_between_transactions(self):
+        return all(is_idle for (is_idle,) in self._session.execute(_IS_IDLE))
+
+    def begin(self):
+        self._since, self._before = position(self._project), contents(self._session)
+
+    def end(self, what):
+        after = contents(self._session)
+        if not (changed := {label for label, digest in self._before.items() if after.get(label) != digest}):
+            return
+        where = {"database_name": _DATABASE, "since": self._since}
+        listed = ask(self._project, "transactions", **where)["transactions"]
+        body = {"transaction_ids": [one["id"] for one in listed if one["tables"]], "database_name": _DATABASE, "role_name": "root"}
+        is_trial = self.verdicts.total() % 2 == 0
+        report = ask(self._project, "undo", **body, trial=is_trial, skip_conflicts=True)
+        try:
+            verdict = report if isinstance(report, str) else self._verdict(report, changed, is_trial)
+        except psycopg.Error as error:
+            verdict = f"the SQL fails: {error}"
+        is_fine = verdict in ("equal", "conflicts", "left out")
+        self.verdicts[verdict if is_fine else "wrong"] += 1
+        if verdict != "equal":
+            reasons = {one["reason"] for one in report["conflicts"]} or report["notes"] if is_fine else ""
+            print(f"{verdict}, {'trial' if is_trial else 'file'}: {what} {reasons}", flush=True)
+        self.faults += [] if is_fine else [what]
+
+    def _verdict(self, report, changed, is_trial):
+        if is_trial:
+            with self._project.connect("root", report["applied_to"], _DATABASE) as session:
+                undone = contents(session, changed)
+            self._project.api("DELETE", f"{self._project.of(report['applied_to'])}?hard_delete=true")
+        else:
+            try:
+                self._session.execute(f"reset search_path; {report['sql']}".removesuffix("COMMIT;\n").encode())
+                undone = contents(self._session, changed)
+            finally:
+                self._session.execute("rollback")
+        wrong = {label for label in changed if undone.get(label) != self._before[label]}
+        if not wrong:
+            return "equal"
+        conflicting = {one["table"] for one in report["undo"] if one["skipped"]}
+        named = {label for label in wrong if any(label in note for note in report["notes"] if "has no key" not in note)}
+        if unnamed := wrong - conflicting - named:
+            return f"{', '.join(sorted(unnamed))} differs without a reason"
+        return "conflicts" if conflicting else "left out"
+
+
+def _statements(psql):
+    """Each statement that psql is about to send. It goes on when the next one is asked for."""
+    text = b""
+    for line in psql.stdout:
+        if line.startswith(_ASKED):
+            yield text.strip()
+            psql.stdin.write(b"\n")
+            psql.stdin.flush()
+        text = b"" if _STEP in line else text + line
+
+
+def run_test(project, judge, script, environment, is_chosen):
+    login = psycopg.conninfo.make_conninfo(project.conninfo("root", database=_DATABASE), application_name="suite")
+    argv, what = ["psql", "-Xqs", "--output=/dev/null", "--file", script, login], ""
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment) as psql:
+        for statement in _statements(psql):
+            if what and judge.is_between_transactions():
+                judge.end(what)
+                what = ""
+            if not what and _WRITES.match(statement) and is_chosen() and judge.is_between_transactions():
+                judge.begin()
+                what = f"{script.stem}: {' '.join(statement.decode(errors='replace').split())[:150]}"
+    if what:
+        judge.end(what)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--share", type=float, default=1, help="of the transactions, chosen by NEON_SEED")
+    parser.add_argument("tests", nargs="*", help="judge only these, and run the earlier ones for their tables")
+    arguments, choose = parser.parse_args(), random.Random(seeds.current())
+    with running_whole("undo-regress") as whole, tempfile.TemporaryDirectory() as scratch:
+        source, project = fetch_tests(whole.major) / "regress", ApiProject(whole)
+        project.add_role("root", superuser=True)
+        project.add_database(_DATABASE, owner="root")
+        Path(scratch).chmod(0o755)
+        make_directory(Path(scratch, "results"))
+        environment = os.environ | {"PG_ABS_SRCDIR": str(source), "PG_LIBDIR": str(source), "PG_ABS_BUILDDIR": scratch}
+        environment |= {"PG_DLSUFFIX": ".so", "PGDATESTYLE": "Postgres, MDY", "PGTZ": "PST8PDT"}
+        names = " ".join(re.findall(r"(?m)^test: (.*)", (source / "parallel_schedule").read_text())).split()
+        judge = Judge(project)
+        for name in names[: max(map(names.index, arguments.tests or names)) + 1]:
+            share = arguments.share * (name in (arguments.tests or names))
+            run_test(project, judge, source / f"sql/{name}.sql", environment, lambda share=share: choose.random() < share)
+            print(f"{name}: {dict(judge.verdicts)}", file=sys.stderr, flush=True)
+    print(dict(judge.verdicts))
+    sys.exit(bool(judge.faults) or not judge.verdicts["equal"])
+
+
+if __name__ == "__main__":
+    main()
