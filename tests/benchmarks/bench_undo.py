@@ -77,7 +77,9 @@ def most_memory():
 def measure(whole, rows, way):
     project = ApiProject(whole)
     project.sql(_TABLE)
-    project.sql(f"insert into users select g, 'plan ' || g % 3, 0, 'user' || g || '@example.org' from generate_series(1, {rows}) g")
+    project.sql(
+        f"insert into users select g, 'plan ' || g % 3, 0, 'user' || g || '@example.org' from generate_series(1, {rows}) g"
+    )
     lsn, mistake = position(project), commit(project, "update users set plan = 'oops'")
     began, more = time.monotonic(), ""
     if way == "hand":

@@ -163,7 +163,9 @@ class Round:
             assert not isinstance(report, str), report
             if mode == "file":
                 login = self._project.conninfo(database=self._database)
-                done = subprocess.run(["psql", "-Xq", "-vON_ERROR_STOP=1", login], input=report["sql"].encode(), capture_output=True)
+                done = subprocess.run(
+                    ["psql", "-Xq", "-vON_ERROR_STOP=1", login], input=report["sql"].encode(), capture_output=True
+                )
                 assert done.returncode == 0, done.stderr.decode(errors="replace")
         self._judge(report, before, is_quiet=not (self._written or self._has_migrated or +hits))
         return len(_differing(before, self._state())), report["conflict_count"]

@@ -31,7 +31,9 @@ _WRITES = re.compile(rb"(?is)\s*(begin|start|insert|update|delete|merge|truncate
 _TABLES = """select format('%I.%I', nspname, relname), c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = relnamespace
 where relkind = 'r' and relpersistence = 'p' and c.oid >= 16384"""
 _DIGEST = "select {}, count(*), sum(hashtextextended(row(t.*)::text, 0)::numeric) from only {} t"
-_IS_IDLE = "select xact_start is null from pg_stat_activity where application_name = 'suite' and backend_type = 'client backend'"
+_IS_IDLE = (
+    "select xact_start is null from pg_stat_activity where application_name = 'suite' and backend_type = 'client backend'"
+)
 _FIXED = "set search_path = pg_catalog; set datestyle = iso; set extra_float_digits = 3; set lock_timeout = '2s'"
 
 
@@ -60,7 +62,11 @@ class Judge:
             return
         where = {"database_name": _DATABASE, "since": self._since}
         listed = ask(self._project, "transactions", **where)["transactions"]
-        body = {"transaction_ids": [one["id"] for one in listed if one["tables"]], "database_name": _DATABASE, "role_name": "root"}
+        body = {
+            "transaction_ids": [one["id"] for one in listed if one["tables"]],
+            "database_name": _DATABASE,
+            "role_name": "root",
+        }
         is_trial = self.verdicts.total() % 2 == 0
         report = ask(self._project, "undo", **body, trial=is_trial, skip_conflicts=True)
         try:
@@ -109,7 +115,9 @@ def _statements(psql):
 def run_test(project, judge, script, environment, is_chosen):
     login = psycopg.conninfo.make_conninfo(project.conninfo("root", database=_DATABASE), application_name="suite")
     argv, what = ["psql", "-Xqs", "--output=/dev/null", "--file", script, login], ""
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment) as psql:
+    with subprocess.Popen(
+        argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment
+    ) as psql:
         for statement in _statements(psql):
             if what and judge.is_between_transactions():
                 judge.end(what)

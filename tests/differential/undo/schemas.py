@@ -70,7 +70,9 @@ class Generator:
         parts = ["id int not null", "part int not null", "parent int", "hits int not null default 0", "stamp int"]
         parts += (f"{column} {one}" for column, one in table.columns.items())
         parts += {"keyless": [], "partitioned": ["primary key (id, part)"]}.get(kind, ["primary key (id)"])
-        parts += ["twice bigint generated always as (2 * id + coalesce(parent, 0)) stored"] * (kind == "plain" and choose.random() < 0.2)
+        parts += ["twice bigint generated always as (2 * id + coalesce(parent, 0)) stored"] * (
+            kind == "plain" and choose.random() < 0.2
+        )
         parents = [one.name for one in self.tables if one.kind == "plain"] + [name] * (kind == "plain")
         if parents and not any("twice" in part for part in parts) and choose.random() < 0.8:
             table.parent, action = choose.choice(parents), choose.choice(_ACTIONS)
@@ -86,10 +88,14 @@ class Generator:
         table.ddl.append(table.insert(f"generate_series(1, {ROWS})", "g", "nullif(g / 3, 0)"))
         if kind == "inherited":
             table.ddl.append(f"create table {name}_child (primary key (id)) inherits ({name})")
-            table.ddl.append(f"with moved as (delete from {name} where id % 2 = 0 returning *) insert into {name}_child table moved")
+            table.ddl.append(
+                f"with moved as (delete from {name} where id % 2 = 0 returning *) insert into {name}_child table moved"
+            )
         if kind == "plain" and choose.random() < 0.25:
             table.has_stamp = True
-            table.ddl.append(f"create trigger stamp before update of v0, v1, v2, v3 on {name} for each row execute function stamp()")
+            table.ddl.append(
+                f"create trigger stamp before update of v0, v1, v2, v3 on {name} for each row execute function stamp()"
+            )
         return table
 
     def schema(self):

@@ -103,7 +103,7 @@ class Attribute(msgspec.Struct, frozen=True):
     @property
     def carrier(self) -> str:
         """The type of its images."""
-        return _CARRIERS.get(self.base, self.base)
+        return _CARRIERS.get(self.base, self.base) if self.has_binary_form else "text"
 
 
 class Unique(msgspec.Struct):

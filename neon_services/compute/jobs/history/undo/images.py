@@ -37,7 +37,7 @@ class Images:
 
     def value(self, name: str, one: Attribute) -> str:
         """The SQL of a field's image."""
-        return self.side.columns[name] + f"::{one.carrier}" * (one.carrier != one.base)
+        return self.side.columns[name] + f"::{one.carrier}" * (one.carrier != one.base or not one.has_binary_form)
 
 
 async def _versions(side: Side, blocks: np.ndarray) -> np.ndarray:

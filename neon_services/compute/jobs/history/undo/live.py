@@ -82,7 +82,6 @@ class Live:
     async def add(self, target: Target, fields: Fields, run: int, found: AsyncIterator[Images]) -> None:
         if target.runs == 1:
             await self._run(f"CREATE TEMP TABLE {target.images} ({image_columns(target)})")
-        form = "binary" if all(one.has_binary_form for one in fields.values()) else "text"
         await self._run(f"SET client_encoding = {self._encoding}")
         copying: asyncio.Task[None] | None = None
         try:
@@ -90,13 +89,13 @@ class Live:
                 values = [str(run), f"'{images.name}'::text", *(images.value(name, one) for name, one in fields.items())]
                 if copying is not None:
                     await copying
-                copying = asyncio.create_task(self._copy(images.side.past, images.query(values), target.images, form))
+                copying = asyncio.create_task(self._copy(images.side.past, images.query(values), target.images))
         finally:
             if copying is not None:
                 await copying
         await self._run("SET client_encoding = UTF8")
 
-    async def _copy(self, source: Past, query: str, table: str, form: str) -> None:
+    async def _copy(self, source: Past, query: str, table: str) -> None:
         """By psql, because a driver would hand each row to Python."""
         arguments = [
             "-Xqw",
@@ -108,10 +107,10 @@ class Live:
         psql = await asyncio.create_subprocess_exec(self._psql, *arguments, stdin=PIPE, stdout=PIPE, stderr=PIPE, env={})
         assert psql.stdin is not None and psql.stdout is not None and psql.stderr is not None
         psql.stdin.write(
-            f"SET search_path = pg_catalog; SET enable_seqscan = off; COPY ({query}) TO STDOUT (FORMAT {form})".encode()
+            f"SET search_path = pg_catalog; SET enable_seqscan = off; COPY ({query}) TO STDOUT (FORMAT binary)".encode()
         )
         psql.stdin.close()
-        async with self._session.cursor().copy(f"COPY {table} FROM STDIN (FORMAT {form})".encode()) as copy:
+        async with self._session.cursor().copy(f"COPY {table} FROM STDIN (FORMAT binary)".encode()) as copy:
             while chunk := await psql.stdout.read(_CHUNK_BYTES):
                 await copy.write(chunk)
             complaint = await psql.stderr.read(1000)

@@ -157,5 +157,9 @@ class Plan:
             if target.counts.deleted and len(target.attributes) > len(target.fields):
                 self.notes.append(f"{label} has newer columns, in which a row that returns gets the default")
             for one in target.fields.values() if target.counts.deleted else target.updated:
-                if "xml" in one.parts and one.carrier == one.base:
+                if "xml" in one.parts and one.base not in ("xml", "xml[]"):
                     self.notes.append(f"column {one.name} of {label} has XML inside another type, which loses its declaration")
+                if "tsquery" in one.parts and one.base != "tsquery" and not (self.order.live and one.has_binary_form):
+                    self.notes.append(
+                        f"column {one.name} of {label} has a tsquery inside another type, which can lose brackets"
+                    )

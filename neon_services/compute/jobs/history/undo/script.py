@@ -101,11 +101,6 @@ class Script:
             outcome.add(await self._ask(summary("decided", order.limit), decision.tables()))
             step = Step(decision, order.skip_conflicts, order.fire_triggers)
         await outcome.fill(report, self._ask)
-        for target in plan.targets:
-            for one in (one for one in target.fields.values() if "tsquery" in one.parts and one.base != "tsquery"):
-                plan.notes.append(
-                    f"column {one.name} of {target.table.label} may lose brackets of a tsquery: --apply keeps them"
-                )
         if order.skip_conflicts or not outcome.conflicts:
             has_work = outcome.undone or (plan.sequences.restarted and not outcome.conflicts)
             report.sql = "\n".join(self._lines(step)) + "\n" if has_work else ""
