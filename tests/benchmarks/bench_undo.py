@@ -6,7 +6,6 @@ The ways ``busy`` and ``batches`` run beside pgbench, which updates another colu
 """
 
 import argparse
-import os
 import signal
 import subprocess
 import tempfile
@@ -61,7 +60,7 @@ def most_memory():
         while not stop.wait(0.25):
             for process in Path("/proc").glob("[0-9]*"):
                 with suppress(OSError, IndexError):  # it has ended
-                    is_job = os.readlink(process / "cwd").rpartition("/")[2].startswith("history-")
+                    is_job = (process / "cwd").readlink().name.startswith("history-")
                     size = int((process / "status").read_text().split("RssAnon:")[1].split()[0]) >> 10
                     if is_job or (process / "cmdline").read_text().rstrip("\0 ").endswith(("DO", "CREATE TABLE AS")):
                         found["job" if is_job else "backend"] = max(found["job" if is_job else "backend"], size)

@@ -28,18 +28,18 @@ from tests.support.row_history import ask, position
 _DATABASE = "regression"
 _ASKED, _STEP = b"***(press return to proceed", b"***(Single step mode"
 _WRITES = re.compile(rb"(?is)\s*(begin|start|insert|update|delete|merge|truncate|copy .* from|with .*(insert|update|delete)\s)")
-_TABLES = """select format('%I.%I', nspname, relname), c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = relnamespace
+_TABLES = """select format('%I.%I', nspname, relname) from pg_class c join pg_namespace n on n.oid = relnamespace
 where relkind = 'r' and relpersistence = 'p' and c.oid >= 16384"""
 _DIGEST = "select {}, count(*), sum(hashtextextended(row(t.*)::text, 0)::numeric) from only {} t"
 _IS_IDLE = (
     "select xact_start is null from pg_stat_activity where application_name = 'suite' and backend_type = 'client backend'"
 )
-_FIXED = "set search_path = pg_catalog; set datestyle = iso; set extra_float_digits = 3; set lock_timeout = '2s'"
+_FIXED = "reset search_path; set datestyle = iso; set extra_float_digits = 3; set lock_timeout = '2s'"
 
 
 def contents(session, labels=None):
     session.execute(_FIXED)
-    labels = [label for label, _ in session.execute(_TABLES) if labels is None or label in labels]
+    labels = [label for (label,) in session.execute(_TABLES) if labels is None or label in labels]
     query = " union all ".join(_DIGEST.format(at, label) for at, label in enumerate(labels))
     return {labels[at]: digest for at, *digest in session.execute(query.encode())} if labels else {}
 
@@ -87,7 +87,7 @@ class Judge:
             self._project.api("DELETE", f"{self._project.of(report['applied_to'])}?hard_delete=true")
         else:
             try:
-                self._session.execute(f"reset search_path; {report['sql']}".removesuffix("COMMIT;\n").encode())
+                self._session.execute(report["sql"].removesuffix("COMMIT;\n").encode())
                 undone = contents(self._session, changed)
             finally:
                 self._session.execute("rollback")

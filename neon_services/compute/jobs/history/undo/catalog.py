@@ -9,8 +9,9 @@ from neon_services.compute.sessions import column
 
 T = TypeVar("T")
 
-#: The text or binary form of these types is not exact, so their values travel as another type.
-_CARRIERS = {"xml": "text", "xml[]": "text[]", "regproc": "oid", "regoper": "oid"}
+#: These travel as another type. The output of XML omits its declaration, and that of the others depends on the search path.
+_CARRIERS = {"xml": "text"} | {f"reg{name}": "oid" for name in ("class", "type", "proc", "procedure", "oper", "operator")}
+_CARRIERS |= {f"{name}[]": f"{carrier}[]" for name, carrier in _CARRIERS.items()}
 _COLLATE = "coalesce((SELECT ' COLLATE ' || oid::regcollation FROM pg_collation WHERE oid = {} AND collname <> 'default'), '')"
 _NUMBERS = """array(SELECT refobjsubid FROM pg_depend WHERE (classid, objid) = ('pg_class'::regclass, indexrelid)
   AND refobjid = indrelid)"""

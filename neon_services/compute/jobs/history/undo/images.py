@@ -8,7 +8,10 @@ import numpy as np
 
 from neon_services.compute.jobs.history.difference import Difference, Side, block_ranges
 from neon_services.compute.jobs.history.undo.catalog import Attribute
+from neon_services.compute.jobs.history.undo.step import SEARCH_PATH
 
+#: For a session that reads images. Even a scan needs the user's search path, if an index has a function that relies on it.
+PREPARING = f"SELECT pg_catalog.set_config('search_path', {SEARCH_PATH}, false), set_config('enable_seqscan', 'off', false)"
 _BLOCKS_AT_ONCE = 1000  # the compute's cache keeps them from the search until their rows are read
 _VERSION = np.dtype([("block", ">u4"), ("item", ">u2"), ("xmin", ">u4")])
 _VERSIONS = """

@@ -14,7 +14,7 @@ import psycopg
 from neon_services.compute.jobs.history.past import Objection, Past, tables_of
 from neon_services.compute.jobs.history.undo.changes import image_columns
 from neon_services.compute.jobs.history.undo.conflicts import CHANGED, Decision, families_with_moves
-from neon_services.compute.jobs.history.undo.images import Images
+from neon_services.compute.jobs.history.undo.images import PREPARING, Images
 from neon_services.compute.jobs.history.undo.outcome import Outcome, count_changes, summary
 from neon_services.compute.jobs.history.undo.plan import Fields, Plan
 from neon_services.compute.jobs.history.undo.step import PLAN, SEARCH_PATH, SETTINGS, Step, creation, storing
@@ -106,9 +106,7 @@ class Live:
         ]
         psql = await asyncio.create_subprocess_exec(self._psql, *arguments, stdin=PIPE, stdout=PIPE, stderr=PIPE, env={})
         assert psql.stdin is not None and psql.stdout is not None and psql.stderr is not None
-        psql.stdin.write(
-            f"SET search_path = pg_catalog; SET enable_seqscan = off; COPY ({query}) TO STDOUT (FORMAT binary)".encode()
-        )
+        psql.stdin.write(f"{PREPARING} \\g /dev/null\nCOPY ({query}) TO STDOUT (FORMAT binary)".encode())
         psql.stdin.close()
         async with self._session.cursor().copy(f"COPY {table} FROM STDIN (FORMAT binary)".encode()) as copy:
             while chunk := await psql.stdout.read(_CHUNK_BYTES):

@@ -3,12 +3,10 @@
 from neon_services.compute.jobs.history.comparison import DDL_NOTE, Pages, candidates, measure, probe
 from neon_services.compute.jobs.history.difference import Difference
 from neon_services.compute.jobs.history.past import Past, Progress
-from neon_services.compute.jobs.history.undo.images import images_of
+from neon_services.compute.jobs.history.undo.images import PREPARING, images_of
 from neon_services.compute.jobs.history.undo.live import Live
 from neon_services.compute.jobs.history.undo.plan import LeftOut, Plan
 from neon_services.compute.jobs.history.undo.script import Script
-
-_READING = "SELECT set_config('search_path', 'pg_catalog', false), set_config('enable_seqscan', 'off', false)"
 
 
 async def add_run(
@@ -28,8 +26,8 @@ async def add_run(
                 plan.notes.append(f"{difference.table.label} is not undone, because {why}")
             if difference.result.deleted or (difference.gap and difference.most_deleted):
                 plan.lost_from = difference.table.label
-    for past in sides:  # only now, because policies may need the role's own search path
-        await past.read(_READING)
+    for past in sides:
+        await past.read(PREPARING)
     for difference, target, fields in chosen:
         await sink.add(target, fields, run, images_of(difference, progress))
     if not plan.order.columns:
