@@ -115,7 +115,8 @@ class Generator:
             "insert": table.insert(f"generate_series({fresh}, {fresh + 4})", "g", choose.randint(1, ROWS)),
             "rekey": f"update {name} set id = id + {100 * fresh} where {where} and id <= {ROWS}",
             "move": f"update {name} set part = 1 - part where {where}",
-            "reload": f"delete from {name}; {table.insert(f'generate_series({fresh + 1}, {fresh + ROWS})', f'g - {fresh}', 'null')}",
+            "reload": f"delete from {name}; "
+            + table.insert(f"generate_series({fresh + 1}, {fresh + ROWS})", f"g - {fresh}", "null"),
             "truncate": f"truncate {name} cascade",
         }
         (kind,) = choose.choices(list(kinds), [8, 3, 2, 4, 2, 1, 1, 1, 1])

@@ -1,0 +1,181 @@
+"""Undos of a busy table, by columns, of several transactions, and applied by the job."""
+
+import pytest
+
+from neon_services.local.services import http
+from tests import seeds
+from tests.differential.undo import histories
+from tests.support.row_history import ask, commit, position
+from tests.waiting import wait_until
+
+_USERS = """create table users (id int primary key, plan text, logins int default 0, stamp int default 0);
+insert into users select g, 'plan ' || g % 3 from generate_series(1, 3000) g"""
+_OOPS = "update users set plan = 'oops'"
+_WRONG = "select id from users where plan <> 'plan ' || id % 3 order by id"
+_WAYS = list(histories.MODES)
+
+
+@pytest.fixture
+def shop(new_project):
+    (project := new_project()).sql(_USERS)
+    return project
+
+
+def undo(project, transactions, way="apply", **body):
+    report = ask(project, "undo", transaction_ids=[one["id"] for one in transactions], **histories.MODES[way], **body)
+    if way == "file" and not isinstance(report, str) and report.get("sql"):
+        project.sql(report["sql"])
+    return report
+
+
+def test_random_histories_agree_with_stock_postgres_without_the_mistakes(whole, new_project):
+    with histories.oracle(whole) as stock:
+        assert histories.compare(new_project(), stock, seeds.current(), range(12))["undone"]
+
+
+def test_a_conflict_forbids_an_undo_or_is_listed_with_its_three_values(shop):
+    mistake = commit(shop, _OOPS)
+    shop.sql("update users set logins = 5 where id < 100", "update users set plan = 'gold' where id = 7")
+    refused = undo(shop, [mistake])
+    assert "applied_to" not in refused and refused["conflict_count"] == 1 and len(shop.sql(_WRONG)) == 3000
+    tried = ask(shop, "undo", transaction_id=mistake["id"], trial=True)
+    assert shop.sql(_WRONG, branch=tried["applied_to"]) == [(7,)] and len(shop.sql(_WRONG)) == 3000
+    report = undo(shop, [mistake], skip_conflicts=True)
+    (conflict,) = report["conflicts"]
+    plans = [row["plan"] for row in (*conflict["row"].values(), conflict["present"])]
+    assert (plans, conflict["columns"], report["applied_to"]) == (["plan 1", "oops", "gold"], ["plan"], shop.main)
+    assert shop.sql(_WRONG) == [(7,)] and shop.sql("select sum(logins) from users") == [(495,)]
+    (again,) = undo(shop, [mistake], "batches")["undo"]
+    assert (again["undone"], again["already_undone"], again["skipped"]) == (0, 2999, 1)
+
+
+def test_the_file_skips_a_conflict_that_is_newer_than_itself(shop):
+    sql, notices = ask(shop, "undo", transaction_id=commit(shop, _OOPS)["id"], skip_conflicts=True)["sql"], []
+    shop.sql("update users set plan = 'gold' where id = 7")
+    with shop.connect() as session:
+        session.add_notice_handler(lambda notice: notices.append(notice.message_primary))
+        session.execute(sql)
+    assert 'old (7,"plan 1",0,0), mistaken (7,oops,0,0), present (7,gold,0,0)' in notices[0]
+    assert "rows undone: 2999, skipped for conflicts: 1" in notices[1] and shop.sql(_WRONG) == [(7,)]
+
+
+@pytest.mark.parametrize("option", [{"columns": ["users.plan"]}, {"except_columns": ["stamp"]}])
+def test_a_column_that_a_trigger_sets_is_suggested_and_left_out(shop, option):
+    shop.sql(
+        "create function stamp() returns trigger language plpgsql as 'begin new.stamp := old.stamp + 1; return new; end';"
+        "create trigger stamp before update on users for each row execute function stamp()"
+    )
+    mistake = commit(shop, _OOPS)
+    shop.sql("update users set logins = 1 where id <= 10")
+    assert "10 rows of public.users have a later change of stamp" in undo(shop, [mistake])["notes"][-1]
+    assert "has a column stmp" in undo(shop, [mistake], except_columns=["stmp"])
+    assert undo(shop, [mistake], **option)["conflict_count"] == 0 and shop.sql(_WRONG) == []
+    assert shop.sql("update users set logins = 2 where id = 1 returning stamp") == [(3,)]
+
+
+@pytest.mark.parametrize("way", _WAYS)
+def test_several_transactions_keep_what_others_wrote_between_them(shop, way):
+    first = commit(shop, f"{_OOPS} where id < 4; delete from users where id = 4; insert into users values (5000, 'new')")
+    shop.sql("update users set logins = 9 where id in (1, 5)", "update users set plan = 'gold' where id = 2")
+    second = commit(shop, "update users set plan = 'worse' where id in (1, 2, 5, 5000); delete from users where id = 3")
+    report = undo(shop, [second, first], way, skip_conflicts=True)
+    assert [(one["row"]["before"]["id"], "between" in one["reason"]) for one in report["conflicts"]] == [("2", True)]
+    assert shop.sql(_WRONG) == [(2,)] and shop.sql("select count(*), sum(logins) from users") == [(3000, 18)]
+
+
+@pytest.mark.parametrize("by_ids", [True, False])
+def test_a_script_in_autocommit_is_one_undo(shop, by_ids):
+    shop.sql("create table other (n int)")
+    since = position(shop)
+    shop.sql(*(text for n in range(1, 501) for text in (f"{_OOPS} where id = {n}", f"insert into other values ({n})")))
+    period = {"since": since, "until": position(shop), "tables": ["users"]}
+    listed = ask(shop, "transactions", **period, limit=1000)["transactions"]
+    shop.sql("update users set logins = 1")
+    report = undo(shop, listed) if by_ids else undo(shop, [], **period)
+    assert (len(listed), report["undo"][0]["undone"]) == (500, 500) and shop.sql(_WRONG) == []
+    assert shop.sql("select sum(logins), (select count(*) from other) from users") == [(3000, 500)]
+
+
+def test_batches_wait_for_a_locked_row_and_go_on_after_a_cancellation(shop):
+    mistake, path = commit(shop, _OOPS), f"{shop.whole.control.url}/api/v2{shop.of()}/history"
+    with shop.connect() as application:
+        application.execute("begin; update users set logins = 1 where id = 2500")
+        job = http(
+            "POST",
+            f"{path}/undo",
+            {"transaction_id": mistake["id"], **histories.MODES["batches"]},
+            token=shop.whole.control.key,
+        )
+        wait_until(lambda: len(shop.sql(_WRONG)) < 1000, "the batches before the locked row", 120)
+        shop.sql("set lock_timeout = '30s'", "update users set logins = 1 where id in (1, 2499, 3000)")
+        wait_until(
+            lambda: http("DELETE", f"{path}/jobs/{job['id']}", token=shop.whole.control.key)["state"] == "failed", "the end"
+        )
+        application.execute("commit")
+    (table,) = undo(shop, [mistake], "batches")["undo"]
+    assert table["undone"] > 500 and table["already_undone"] > 2000 and shop.sql(_WRONG) == []
+    assert shop.sql("select sum(logins) from users") == [(4,)]
+
+
+@pytest.mark.parametrize("way", _WAYS)
+def test_a_reload_with_its_cascade_and_a_restarted_sequence(new_project, way):
+    (project := new_project()).sql("""
+        create table products (id int generated always as identity primary key, code text not null unique);
+        create table stock (code text primary key references products (code) on delete cascade, n int);
+        insert into products (code) values ('a'), ('b'); insert into stock values ('a', 5), ('b', 6)""")
+    rows = "select id, n from products join stock using (code) order by id"
+    for mistake in (
+        "delete from products; insert into products (code) values ('a'), ('b')",
+        "truncate products restart identity cascade",
+    ):
+        report = undo(project, [commit(project, mistake)], way)
+        assert project.sql(rows) == [(1, 5), (2, 6)]
+    assert "products_id_seq was restarted" in " ".join(report["notes"])
+    assert project.sql("insert into products (code) values ('c') returning id > 4") == [(True,)]
+    report = undo(project, [commit(project, "delete from products; select setval('products_id_seq', 1)")], way)
+    assert "products_id_seq is behind the rows" in " ".join(report["notes"])
+
+
+@pytest.mark.parametrize("way", ["file", "apply"])
+def test_functions_keep_their_search_path_and_event_triggers_do_not_act(shop, way):
+    shop.sql("""
+        create function inner_one(text) returns text language sql immutable as 'select lower($1)';
+        create function outer_one(text) returns text language sql immutable as 'select inner_one($1)';
+        create index on users (outer_one(plan)); alter table users add check (outer_one(plan) <> 'x');
+        create function frozen() returns event_trigger language plpgsql as $$begin raise 'no DDL today'; end$$;
+        create event trigger frozen on ddl_command_start execute function frozen()""")
+    undo(shop, [commit(shop, _OOPS)], way)
+    assert shop.sql(_WRONG) == []
+
+
+def test_a_check_between_two_columns_and_a_missing_column_are_named(shop):
+    shop.sql("create table t (id int primary key, low int, high int, phone text, check (low < high))")
+    shop.sql("insert into t values (1, 5, 9, '555'), (2, 5, 9, '556')")
+    mistake = commit(shop, "update t set low = 0")
+    shop.sql("update t set high = 3 where id = 1")
+    (conflict,) = undo(shop, [mistake], skip_conflicts=True)["conflicts"]
+    assert "violate constraint t_check" in conflict["reason"] and shop.sql("select low from t order by id") == [(0,), (5,)]
+    mistake = commit(shop, "drop table t")
+    shop.sql("create table t (id int primary key, low int, high int)")
+    assert "no column for the values of phone" in " ".join(undo(shop, [mistake])["notes"])
+
+
+def test_bytes_of_a_database_without_an_encoding_return(shop):
+    shop.sql("create database bytes encoding sql_ascii template template0 locale 'C'")
+    shop.sql(r"create table t (id int primary key, v text); insert into t values (1, E'\xff\xe4')", database="bytes")
+    since = position(shop)
+    shop.sql("delete from t", database="bytes")
+    undo(shop, [], since=since, tables=["t"], database_name="bytes")
+    assert shop.sql(r"select v = E'\xff\xe4' from t", database="bytes") == [(True,)]
+
+
+def test_an_applied_undo_needs_the_password_and_the_rights_of_its_role(shop):
+    shop.sql("create role clerk login password 'a long and own password'; grant select on users to clerk")
+    body, path = {"transaction_id": commit(shop, _OOPS)["id"], "role_name": "clerk"}, f"{shop.of()}/history/undo"
+    assert shop.refused("POST", path, body | {"trial": True})[0] == 412 and len(shop.branches()) == 1
+    assert "password authentication failed" in ask(shop, "undo", **body, apply=True, password="a guess")
+    assert "permission denied" in ask(shop, "undo", **body, apply=True, password="a long and own password")
+    for wrong in ({"since": position(shop)}, {"apply": True, "trial": True}, {"in_batches": True}):
+        assert shop.refused("POST", path, body | wrong)[0] == 422
+    assert "its tables" in shop.refused("POST", path, {"since": position(shop)})[1]
+    assert len(shop.sql(_WRONG)) == 3000
