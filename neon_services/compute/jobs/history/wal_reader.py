@@ -88,8 +88,11 @@ class WalReader:
             start, step = self.page_of(max(start - step, (start - 1) // WAL_SEGMENT_SIZE * WAL_SEGMENT_SIZE)), 2 * step
             proofs = []
             try:
-                async for batch in self.read(start, end):
-                    proofs += proofs_in(batch)
+                # No proof lies after a record of the transaction, so the segments of a large one need only a glance.
+                glance = self.read(start, start + _FIRST_REWIND_BYTES * (end - start > 4 * _FIRST_REWIND_BYTES))
+                if xid is None or not any([(batch.records["xid"] == xid).any() async for batch in glance]):
+                    async for batch in self.read(start, end):
+                        proofs += proofs_in(batch)
             except NoWal:
                 break
             found, end = Horizon(start, found.xid), min(lsn, start + XLOG_BLCKSZ)

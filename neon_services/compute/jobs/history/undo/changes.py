@@ -9,15 +9,16 @@ def image_columns(target: Target) -> str:
     return f"run int, side text{columns}"
 
 
-def changes_of(target: Target) -> str:
-    """Rows that the mistake has inserted come last. ``m`` has the key also for a deleted row."""
+def changes_of(target: Target, *, in_order: bool = True) -> str:
+    """``m`` has the key also for a deleted row. The order is by key, with the rows that the mistake has inserted last."""
     if target.key is None:
         return _without_key(target)
     rows = _paired(target) if target.runs == 1 else _composed(target)
     key = ", ".join(f"m{one.number}" for one in target.key_fields)
     wanted = "had AND has" if target.only_updates else "(had OR has)"
+    order = f"ORDER BY had DESC, {key}" * in_order
     return (
-        f"SELECT row_number() OVER (ORDER BY had DESC, {key}) AS n, * FROM ({rows}) u\n"
+        f"SELECT row_number() OVER ({order}) AS n, * FROM ({rows}) u\n"
         f"  WHERE {wanted} AND (had <> has OR is_broken OR true = ANY (d))"
     )
 

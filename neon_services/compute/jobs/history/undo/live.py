@@ -32,8 +32,12 @@ _SESSION = SETTINGS | {
     "bytea_output": "hex",
 }
 _CHUNK_BYTES = 1 << 18
+_SORTED_PAGES_MAX = 1000  # in a larger table, a sorted list of conflicts is not worth the time
 _FIRST_BATCH_ROWS, _BATCH_S, _PATIENCE_S = 500, 0.25, 60.0
 _CONTENTION = ("55P03", "40P01", "40001", "23505", "23P01", "23503")
+_MAY_PASS = f"reason <> '{CHANGED}'"  # a skipped row that may only have lacked a row of another batch
+_WAITING = f"SELECT n FROM undo_skipped WHERE t = {{}} AND {_MAY_PASS}"
+_TALLY = "SELECT t, action, NULL, NULL, count(*), NULL FROM undo_plan GROUP BY t, action"
 _KEEP_SKIPPED = """DELETE FROM undo_skipped WHERE (t, n) IN (SELECT t, n FROM undo_plan);
 WITH moved AS (DELETE FROM undo_plan WHERE action = 'skip' RETURNING *) INSERT INTO undo_skipped TABLE moved"""
 
@@ -123,7 +127,8 @@ class Live:
         assert order.live is not None
         for target in plan.targets:
             self._progress(f"pairing the rows of {target.table.label}")
-            await self._run("\n".join([*storing(target, ""), f"DROP TABLE {target.images}"]))
+            in_order = order.live.in_batches or target.pages < _SORTED_PAGES_MAX
+            await self._run("\n".join([*storing(target, "", in_order=in_order), f"DROP TABLE {target.images}"]))
         await count_changes(plan, ask)
         await self._run(f"CREATE TEMP TABLE {PLAN}; CREATE TEMP TABLE undo_skipped (LIKE undo_plan); COMMIT")
         await self._run(f"SELECT set_config('search_path', {SEARCH_PATH}, false); SET client_encoding = {self._encoding}")
@@ -131,32 +136,28 @@ class Live:
         try:
             is_applied = await (self._in_batches(outcome) if order.live.in_batches else self._at_once(outcome))
         except psycopg.Error as error:
-            raise Objection(_explained(error, outcome.undone if order.live.in_batches else 0)) from None
+            raise Objection(_explained(error, outcome.undone)) from None
         outcome.add(await ask(summary("undo_skipped", order.limit)))
         await outcome.fill(report, ask)
         report.applied_to = order.live.branch if is_applied else None
 
     async def _step(self, sources: dict[int, str], outcome: Outcome, *, is_batch: bool = False, first: str = "") -> bool:
-        """One transaction, which begins with the statements ``first``. If conflicts forbid it, it is never committed."""
+        """One transaction, which begins with the statements ``first``. If conflicts forbid it, those are never committed."""
         plan, order = self._plan, self._plan.order
         await self._run(f"BEGIN; TRUNCATE undo_plan; {first}")
         try:
             if sources:
-                await self._run(
-                    Step(
-                        Decision(plan.targets, sources, plan.lost_from), order.skip_conflicts, order.fire_triggers, is_batch
-                    ).sql()
-                )
+                decision = Decision(plan.targets, sources, plan.lost_from)
+                await self._run(Step(decision, order.skip_conflicts, order.fire_triggers, is_batch).sql())
             await self._run(_KEEP_SKIPPED)
-            rows = await plan.present.read(summary("undo_plan", 0))
             is_applied = order.skip_conflicts or not await plan.present.read("SELECT FROM undo_skipped LIMIT 1")
         except psycopg.Error:
             if not self._session.closed:
                 await self._run("ROLLBACK")
             raise
-        if is_applied:
+        if is_applied or not first:
             await self._run("COMMIT")
-        outcome.add(rows)
+        outcome.add(await plan.present.read(_TALLY))
         return is_applied
 
     def _creation(self) -> str:
@@ -192,11 +193,9 @@ class Live:
                     continue
                 seen, start, moved_at = seen + batch.end - start, batch.end, time.monotonic()
                 size = max(_FIRST_BATCH_ROWS // 10, int(size * min(2.0, _BATCH_S / (moved_at - began))))
-        again = f"SELECT n FROM undo_skipped WHERE t = {{}} AND reason <> '{CHANGED}'"
-        waiting = await column(self._session, f"SELECT DISTINCT t FROM undo_skipped WHERE reason <> '{CHANGED}'")
-        rest = {n: f"(SELECT * FROM undo_{n} WHERE n IN ({again.format(n)}))" for n in waiting} | {
-            one.number: one.changes for one in whole
-        }
+        waiting = await column(self._session, f"SELECT DISTINCT t FROM undo_skipped WHERE {_MAY_PASS}")
+        rest = {t: f"(SELECT * FROM undo_{t} WHERE n IN ({_WAITING.format(t)}))" for t in waiting}
+        rest |= {one.number: one.changes for one in whole}
         self._progress(f"undoing the rows that belong together: {seen:,} of {total:,} rows")
         return await self._step(rest, outcome, first=self._creation())
 
@@ -208,9 +207,7 @@ class Live:
         skipping = await column(self._session, "SELECT DISTINCT t FROM undo_skipped")
         for one in self._plan.targets:
             if one.number in skipping and one.counts.deleted and (is_inserted or any(map(one.at, parents))):
-                parts.setdefault(one.number, []).append(
-                    f"SELECT n FROM undo_skipped WHERE t = {one.number} AND reason <> '{CHANGED}'"
-                )
+                parts.setdefault(one.number, []).append(_WAITING.format(one.number))
         return {n: f"(SELECT * FROM undo_{n} WHERE n = ANY (ARRAY({' UNION '.join(own)})))" for n, own in parts.items()}
 
 
@@ -242,8 +239,5 @@ def _explained(error: psycopg.Error, undone: int) -> str:
         return f"the connection to the endpoint has ended, maybe after a commit ({str(error).strip()}): run the undo again"
     hint = "End the transactions that hold locks on these tables." if error.sqlstate == "55P03" else diag.message_hint
     text = " ".join(filter(None, [f"{diag.message_primary}.".removeprefix("nothing was undone: "), diag.message_detail, hint]))
-    return (
-        f"{undone:,} rows are undone, and a second run goes on with the rest: {text}"
-        if undone
-        else f"nothing was undone: {text}"
-    )
+    state = f"{undone:,} rows are undone, and a second run goes on with the rest" if undone else "nothing was undone"
+    return f"{state}: {text}"

@@ -89,10 +89,10 @@ END; END LOOP;
 END"""
 
 
-def storing(target: Target, option: str) -> Iterator[str]:
+def storing(target: Target, option: str, *, in_order: bool = True) -> Iterator[str]:
     """Statements that store the changes of a table whose images are there."""
     yield f"ANALYZE {target.images} ({', '.join(['run', 'side', *(f'c{one.number}' for one in target.key_fields)])});"
-    yield f"CREATE TEMP TABLE {target.changes} {option} AS {changes_of(target)};"
+    yield f"CREATE TEMP TABLE {target.changes} {option} AS {changes_of(target, in_order=in_order)};"
     yield f"CREATE UNIQUE INDEX ON {target.changes} (n); ANALYZE {target.changes} (n, had, has);"
 
 
