@@ -998,7 +998,7 @@ paths:
   /projects/{project_id}/branches/{branch_id}/history/undo:
     post:
       tags: [Branches]
-      summary: Get SQL that undoes a transaction, or its conflicts. This changes nothing
+      summary: 'Undo transactions: get the SQL and its conflicts, try it on a new branch, or apply it'
       operationId: post_projects_project_id_branches_branch_id_history_undo
       parameters:
       - name: project_id
@@ -1010,7 +1010,7 @@ paths:
         required: true
         schema: {type: string}
       requestBody:
-        required: true
+        required: false
         content:
           application/json:
             schema: {$ref: '#/components/schemas/UndoBody'}
@@ -1024,6 +1024,7 @@ paths:
         '401': {$ref: '#/components/responses/401'}
         '403': {$ref: '#/components/responses/403'}
         '404': {$ref: '#/components/responses/404'}
+        '412': {$ref: '#/components/responses/412'}
         '413': {$ref: '#/components/responses/413'}
         '422': {$ref: '#/components/responses/422'}
         '423': {$ref: '#/components/responses/423'}
@@ -1068,6 +1069,33 @@ paths:
       tags: [Branches]
       summary: Get the progress or the result of the caller's history job
       operationId: get_projects_project_id_branches_branch_id_history_jobs_job_id
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: job_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Status'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        default: {$ref: '#/components/responses/Other'}
+    delete:
+      tags: [Branches]
+      summary: Cancel the caller's history job. What an undo has committed stays
+      operationId: delete_projects_project_id_branches_branch_id_history_jobs_job_id
       parameters:
       - name: project_id
         in: path
@@ -4107,6 +4135,18 @@ components:
             items: {type: string}
           - {type: 'null'}
           default: null
+        undo:
+          anyOf:
+          - type: array
+            items: {$ref: '#/components/schemas/UndoneTable'}
+          - {type: 'null'}
+          default: null
+        applied_to:
+          description: The branch on which the undo is committed. Absent if conflicts forbade that.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
         conflict_count:
           anyOf:
           - {type: integer}
@@ -4194,12 +4234,43 @@ components:
               - {type: 'null'}
           - {type: 'null'}
       required: [before, after]
+    UndoneTable:
+      type: object
+      properties:
+        table: {type: string}
+        inserted: {type: integer, default: 0}
+        updated: {type: integer, default: 0}
+        deleted: {type: integer, default: 0}
+        columns:
+          description: For each column, the updated rows in which it is restored.
+          type: object
+          additionalProperties: {type: integer}
+          default: {}
+        undone: {type: integer, default: 0}
+        already_undone: {type: integer, default: 0}
+        skipped: {description: For conflicts., type: integer, default: 0}
+      required: [table]
     Conflict:
       type: object
       properties:
         table: {type: string}
         reason: {type: string}
-        row: {$ref: '#/components/schemas/RowChange'}
+        row: {description: The old and the mistaken values., $ref: '#/components/schemas/RowChange'}
+        present:
+          description: The row that has this key now.
+          anyOf:
+          - type: object
+            additionalProperties:
+              anyOf:
+              - {type: string}
+              - {type: 'null'}
+          - {type: 'null'}
+          default: null
+        columns:
+          description: Those that have been changed since.
+          type: array
+          items: {type: string}
+          default: []
       required: [table, reason, row]
     TransactionBody:
       type: object
@@ -4246,10 +4317,52 @@ components:
           - {type: string}
           - {type: 'null'}
           default: null
-        transaction_id: {description: From the list., type: string}
-        skip_conflicts: {description: Leave out the rows with conflicts. Otherwise those prevent the SQL., type: boolean, default: false}
+        transaction_id:
+          description: From the list.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        transaction_ids:
+          description: In any order.
+          type: array
+          items: {type: string}
+          maxItems: 10000
+          default: []
+        since:
+          description: A time or an LSN. All later writes to the named tables are undone.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        until:
+          description: Where that period ends. Defaults to now.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        columns:
+          description: Undo only the updates of these, each as COLUMN or TABLE.COLUMN.
+          type: array
+          items: {type: string}
+          default: []
+        except_columns:
+          description: These keep their present values, and cause no conflict.
+          type: array
+          items: {type: string}
+          default: []
+        skip_conflicts: {description: Leave out the rows with conflicts. Otherwise one of them prevents the undo., type: boolean,
+          default: false}
         fire_triggers: {description: 'Do not disable triggers, which only a table''s owner can.', type: boolean, default: false}
-      required: [transaction_id]
+        apply: {description: 'Change the branch, instead of returning SQL.', type: boolean, default: false}
+        trial: {description: 'Apply it to a new branch that expires in a day, and skip conflicts there.', type: boolean, default: false}
+        in_batches: {description: 'Apply it in short transactions, and skip conflicts.', type: boolean, default: false}
+        password:
+          description: Of the role, to apply an undo if the API does not reveal it.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
       additionalProperties: false
     DataDiffBody:
       type: object

@@ -193,10 +193,12 @@ SHARDS = {
     ),
     "control-plane": Shard(
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/ pytest_plugin/"
-        f" {_COMMON} tests/unit/control_plane/ tests/unit/reference/ tests/integration/rows/",
+        f" {_COMMON} tests/unit/control_plane/ tests/unit/reference/ tests/integration/rows/ tests/differential/undo/",
         [
             *_split("api", "api_restore owner"),
             _folder("rows"),
+            Part("undo-random", "python -m tests.differential.undo.histories --rounds 100"),
+            Part("undo-regression", "python -m tests.differential.undo.regression --share 0.03"),
             Part("owner-compiled", f"NEON_FORCE_JIT=yes {_PYTEST} tests/integration/api/test_owner*.py"),
             _slow_units("control-plane", "control_plane reference"),
         ],

@@ -345,14 +345,18 @@ def test_mistaken_requests_name_the_fix(shop):
 def test_the_commands_of_the_manual(whole, shop, tmp_path):
     admin = f"{sys.executable} -m neon_services.admin.main --control-plane {whole.control.url}"
     admin += f" --signing-key {whole.base}/tokens/signing.pem"
-    names = {"shop": shop.id, "ID": commit(shop, "delete from orders")["id"], "dev": shop.make_branch("dev")}
+    shop.sql("alter table orders rename to users")
+    names = {"shop": shop.id, "ID": commit(shop, "delete from users")["id"], "dev": shop.make_branch("dev")}
 
     def run(command):
         words = (names.get(word, word) for word in command.replace("sudo neon-admin", admin).split())
         return subprocess.check_output(f"DATABASE_URL='{shop.uri()}'; {' '.join(words)}", shell=True, cwd=tmp_path, text=True)
 
     assert names["ID"] in run(documented("sudo neon-admin transactions shop"))
-    assert "public.orders: 100 deleted" in run(documented("sudo neon-admin transaction shop"))
-    run(documented("sudo neon-admin undo shop"))
+    assert "public.users: 100 deleted" in run(documented("sudo neon-admin transaction shop"))
+    assert "Undid 100 rows, and skipped 0, on the new branch" in run(documented("sudo neon-admin undo shop ID --try"))
+    run(documented("sudo neon-admin undo shop ID >"))
     run(documented('psql "$DATABASE_URL" -v ON_ERROR_STOP=1 -f undo.sql'))
+    assert "100 deleted; 100 already undone" in run(documented("sudo neon-admin undo shop ID --apply"))
     assert "Showing 20 of 100 changed rows" in run(documented("sudo neon-admin diff-data shop"))
+    assert "Undid 0 rows" in run("sudo neon-admin undo shop --apply ID")  # an ID may follow an option

@@ -91,10 +91,13 @@ class Outcome:
         """A column that a trigger sets at every update, such as a time, conflicts in every row that was written since."""
         clashes = self._clashes[target.number]
         most = max(clashes.values(), default=0)
+        has_trigger = any(one.on_update for one in target.rules.switches)
+        frequent = [
+            one.name for one in target.updated if clashes[one.name] == most and (has_trigger or "timestamp" in one.base)
+        ]
         others = [one.name for one in target.updated if clashes[one.name] < most]
-        if not most or not others:
+        if not frequent or not others:
             return []
-        frequent = [name for name, count in clashes.items() if count == most]
         options = " ".join(f"--except-column {name}" for name in frequent)
         return [
             f"{most:,} rows of {target.table.label} have a later change of {', '.join(frequent)}:"
