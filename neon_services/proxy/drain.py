@@ -17,8 +17,9 @@ log = logging.getLogger(__name__)
 
 REASON = "the proxy is stopping; connect again"
 GOODBYE = pgwire.error_response(f"terminating connection because {REASON}", "57P01", "FATAL")
-_STAGES = ((1.5, 0.75), (2.0, 0.02))  # up to which second of the drain, how long a connection must have been quiet
 _POLL_S = 0.05
+# At each poll, how long a connection must have been quiet. Counting polls lets the stages stretch on a busy host.
+_QUIET_S = (0.75,) * 30 + (0.02,) * 10
 
 
 class Drain:
@@ -38,12 +39,12 @@ class Drain:
     async def run(self, ports: set[int], timeout_s: float) -> None:
         """Return when the ports have no connection left. The kernel also counts those of earlier processes of this proxy."""
         self.has_begun = True
-        began = time.monotonic()
+        began, stages = time.monotonic(), iter(_QUIET_S)
         while left := (await asyncio.to_thread(established, ports)).count(b"\n"):
-            if (elapsed_s := time.monotonic() - began) > timeout_s:
+            if time.monotonic() - began > timeout_s:
                 log.warning("%d connections were not idle within %g s, and are cut off", left, timeout_s)
                 return
-            quiet_s = next((quiet_s for until_s, quiet_s in _STAGES if elapsed_s < until_s), 0)
+            quiet_s = next(stages, 0)
             for close_if_idle in list(self._closers):
                 close_if_idle(quiet_s)
             await asyncio.sleep(_POLL_S)
