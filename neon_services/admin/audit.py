@@ -59,4 +59,4 @@ def _report(cluster: Cluster, command: Command) -> bool:
 
 
 def _text(value: object) -> str:
-    return str(value).encode(errors="replace").decode()[:TEXT_MAX]
+    return (" ".join(value) if isinstance(value, list) else str(value)).encode(errors="replace").decode()[:TEXT_MAX]

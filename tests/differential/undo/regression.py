@@ -40,8 +40,17 @@ _FIXED = "reset search_path; set datestyle = iso; set extra_float_digits = 3; se
 def contents(session, labels=None):
     session.execute(_FIXED)
     labels = [label for (label,) in session.execute(_TABLES) if labels is None or label in labels]
+    return _digests(session, labels) if labels else {}
+
+
+def _digests(session, labels):
+    """The suite damages some tables on purpose, which are left out."""
     query = " union all ".join(_DIGEST.format(at, label) for at, label in enumerate(labels))
-    return {labels[at]: digest for at, *digest in session.execute(query.encode())} if labels else {}
+    try:
+        return {labels[at]: digest for at, *digest in session.execute(query.encode())}
+    except psycopg.DataError:
+        half = len(labels) // 2
+        return _digests(session, labels[:half]) | _digests(session, labels[half:]) if half else {}
 
 
 class Judge:

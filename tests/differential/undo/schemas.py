@@ -149,4 +149,5 @@ class Generator:
             f"alter {column} set not null",
             f"add unique ({column})",
         ]
-        return choose.choice([*(f"alter table {table.name} {change}" for change in changes), f"vacuum full {table.name}"])
+        others = [f"vacuum full {table.name}", f"create publication everything for table {table.name}"]
+        return choose.choice([*(f"alter table {table.name} {change}" for change in changes), *others])

@@ -160,6 +160,14 @@ def test_a_check_between_two_columns_and_a_missing_column_are_named(shop):
     assert "no column for the values of phone" in " ".join(undo(shop, [mistake])["notes"])
 
 
+def test_a_publication_that_forbids_the_undo_is_a_conflict(shop):
+    shop.sql("create table log (n int); create publication all_of_it for table log")
+    mistake = commit(shop, "insert into log values (1)")
+    assert "needs a REPLICA IDENTITY" in undo(shop, [mistake])["conflicts"][0]["reason"]
+    shop.sql("alter table log replica identity full")
+    assert undo(shop, [mistake])["undo"][0]["undone"] == 1
+
+
 def test_bytes_of_a_database_without_an_encoding_return(shop):
     shop.sql("create database bytes encoding sql_ascii template template0 locale 'C'")
     shop.sql(r"create table t (id int primary key, v text); insert into t values (1, E'\xff\xe4')", database="bytes")

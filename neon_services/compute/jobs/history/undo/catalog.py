@@ -21,13 +21,13 @@ _NAMES = """array(SELECT attname::text FROM unnest({}) WITH ORDINALITY k(n, i), 
   WHERE (attrelid, attnum) = ({}, n) ORDER BY i)"""
 _ATTRIBUTES = f"""
 WITH RECURSIVE own AS (SELECT * FROM pg_attribute WHERE attrelid = %s::oid AND attnum > 0 AND NOT attisdropped),
-levels(number, oid, modifier) AS (SELECT attnum, atttypid, atttypmod FROM own
-  UNION ALL SELECT number, typbasetype, typtypmod FROM levels JOIN pg_type USING (oid) WHERE typtype = 'd'),
+levels(number, oid) AS (SELECT attnum, atttypid FROM own
+  UNION ALL SELECT number, typbasetype FROM levels JOIN pg_type USING (oid) WHERE typtype = 'd'),
 used(number, oid) AS (SELECT number, oid FROM levels UNION SELECT number, part FROM used JOIN pg_type t USING (oid), LATERAL (
   VALUES (typelem), (typbasetype) UNION SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid
   UNION SELECT rngsubtype FROM pg_range WHERE t.oid IN (rngtypid, rngmultitypid)) parts(part))
 SELECT json_build_object('number', attnum, 'name', attname, 'type', format_type(atttypid, atttypmod), 'modifier', atttypmod,
-  'base', (SELECT format_type(oid, modifier) FROM levels JOIN pg_type USING (oid) WHERE number = attnum AND typtype <> 'd'),
+  'base', (SELECT format_type(oid, -1) FROM levels JOIN pg_type USING (oid) WHERE number = attnum AND typtype <> 'd'),
   'collation', {_COLLATE.format("attcollation")},
   'parts', array(SELECT format_type(oid, NULL) FROM used WHERE number = attnum),
   'has_binary_form', (SELECT bool_and(typsend <> 0 AND typreceive <> 0) FROM used JOIN pg_type USING (oid)
@@ -52,7 +52,7 @@ SELECT json_build_object('label', indexrelid::regclass::text, 'is_exclusion', in
   'key', CASE WHEN indisunique AND NOT indisexclusion AND indisvalid AND indpred IS NULL AND indexprs IS NULL
     THEN indkey[0:indnkeyatts - 1] ELSE '{{}}' END,
   'numbers', array_remove(indkey::int2[]::int[] || {_NUMBERS}, 0))
-FROM pg_index LEFT JOIN pg_constraint ON (conindid, conrelid, contype) = (indexrelid, indrelid, 'x')
+FROM pg_index LEFT JOIN pg_constraint ON (conindid, conrelid) = (indexrelid, indrelid) AND conexclop IS NOT NULL
 WHERE indrelid = %s::oid AND indisready AND (indisunique OR indisexclusion) ORDER BY indexrelid
 """
 # Postgres tests a constraint that is not valid at every update, so that one counts as being about all columns.
@@ -76,6 +76,11 @@ SELECT json_build_object('child', {_END.format(table="conrelid", names=_NAMES.fo
   'acts_on_update', confupdtype <> 'a', 'acts_on_delete', confdeltype <> 'a')
 FROM own, pg_constraint WHERE contype = 'f' AND conparentid = 0 AND (conrelid IN (TABLE family) OR confrelid IN (TABLE family))
 """
+_REFUSED = """
+SELECT json_build_array(pubname, pubupdate, pubdelete) FROM pg_class c, pg_publication p
+WHERE c.oid = %s::oid AND relreplident <> 'f' AND pg_get_replica_identity_index(c.oid) IS NULL AND EXISTS (
+  SELECT FROM pg_get_publication_tables(pubname::text) WHERE relid = c.oid OR relid IN (SELECT pg_partition_ancestors(c.oid)))
+"""
 _SWITCHES = """
 WITH own(oid) AS (SELECT %s::oid)
 SELECT json_build_array('TRIGGER', tgname, tgenabled = 'A', tgtype & 4 > 0, tgtype & 16 > 0, tgtype & 8 > 0)
@@ -90,7 +95,7 @@ class Attribute(msgspec.Struct, frozen=True):
     name: str
     type: str
     modifier: int
-    base: str  #: the type without its domains
+    base: str  #: the type without its domains and its length, a cast to which would hide an index
     collation: str  #: a COLLATE clause, or empty
     parts: tuple[str, ...]  #: all types inside it
     has_binary_form: bool
@@ -160,11 +165,20 @@ class Switch(msgspec.Struct, array_like=True):
     on_delete: bool
 
 
+class Publication(msgspec.Struct, array_like=True):
+    """One that has the table, which lacks a replica identity. Postgres refuses the changes that it would publish."""
+
+    name: str
+    on_update: bool
+    on_delete: bool
+
+
 class Rules(msgspec.Struct):
     uniques: list[Unique] = []
     checks: list[Check] = []
     foreign_keys: list[ForeignKey] = []
     switches: list[Switch] = []
+    publications: list[Publication] = []
 
 
 async def _read(past: Past, kind: type[T], query: str, table: Table, *more: str) -> list[T]:
@@ -183,4 +197,5 @@ async def rules_of(past: Past, table: Table, role: str) -> Rules:
         await _read(past, Check, _CHECKS, table),
         [key for key in keys if key.child.is_readable and key.parent.is_readable],
         await _read(past, Switch, _SWITCHES, table),
+        await _read(past, Publication, _REFUSED, table),
     )

@@ -187,6 +187,10 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
             if rows := self._writing(target, used, [f"({test})"]):
                 why = literal(f"its old values would violate {what}")
                 yield f"SELECT {target.number}, u.n, {_NOBODY}, {why}, false {rows} AND {_DUE} AND NOT k.k0"
+        for publication in target.rules.publications:
+            why = literal(f"publication {publication.name} needs a REPLICA IDENTITY of the table: set one first")
+            is_refused = f"u.has AND CASE WHEN u.had THEN {publication.on_update} ELSE {publication.on_delete} END"
+            yield f"SELECT {target.number}, n, {_NOBODY}, {why}, false FROM found_{target.number} u WHERE {_DUE} AND {is_refused}"
         for unique in target.rules.uniques:
             if unique is not target.key:
                 yield from self._of_unique(target, unique)

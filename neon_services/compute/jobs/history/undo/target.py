@@ -25,7 +25,7 @@ def same(one: Attribute, left: str, right: str, *, is_stored: bool = False) -> s
     """
     if one.carrier in _SIMPLE:
         return f"({left} IS NOT DISTINCT FROM {right})"
-    if one.carrier == "text" or (one.carrier.partition("(")[0] == "character varying" and not one.carrier.endswith("]")):
+    if one.carrier in ("text", "character varying"):
         return f'({left} COLLATE "C" IS NOT DISTINCT FROM {right})'
     texts = f" OR ROW({left})::text = ROW({right})::text" * is_stored
     return f"(record_image_eq(ROW({left}), ROW({right})){texts})"
