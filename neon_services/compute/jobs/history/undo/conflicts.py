@@ -190,7 +190,8 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         for publication in target.rules.publications:
             why = literal(f"publication {publication.name} needs a REPLICA IDENTITY of the table: set one first")
             is_refused = f"u.has AND CASE WHEN u.had THEN {publication.on_update} ELSE {publication.on_delete} END"
-            yield f"SELECT {target.number}, n, {_NOBODY}, {why}, false FROM found_{target.number} u WHERE {_DUE} AND {is_refused}"
+            rows = f"FROM found_{target.number} u WHERE {_DUE} AND {is_refused}"
+            yield f"SELECT {target.number}, n, {_NOBODY}, {why}, false {rows}"
         for unique in target.rules.uniques:
             if unique is not target.key:
                 yield from self._of_unique(target, unique)
