@@ -172,6 +172,15 @@ def test_a_table_that_loses_its_key_is_unpublished_until_it_has_one(source, foll
     assert project.sql("""select code from "Odd name"."it's 100%" """) == [("a",)]
 
 
+def test_maintenance_at_the_source_needs_no_operator(source, follow):
+    source.sql("set role app; create table kept (id int primary key, n int); create index by_n on kept (n)")
+    project = follow(source, method="logical")
+    source.sql("cluster kept using kept_pkey", "set role app; create table later (id int primary key)")
+    project.wait_for("stopped", "is new")  # so the follower has compared the schemas
+    source.sql("drop table later", "cluster kept using by_n", "vacuum full kept", "insert into orders (note) values ('later')")
+    wait_until(lambda: project.wait_for().notes() == ["first", "later"], "the commit after the maintenance")
+
+
 def test_what_would_break_the_source_is_refused(sources, source, follow):
     for change, undo, message in [
         ("set role app; create table keyless (n int)", "drop table keyless", "keyless have no replica identity"),

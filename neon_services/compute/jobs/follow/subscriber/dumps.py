@@ -21,6 +21,8 @@ _HEADER = re.compile(
 _FOOTER = "--\n-- PostgreSQL database dump complete\n"
 #: ``Subscription.disarm_triggers`` keeps the source's modes for the cutover.
 _TRIGGER_MODE = re.compile(r"(?m)^ALTER ((FOREIGN )?TABLE .* ENABLE (\w+ )?TRIGGER .*|EVENT TRIGGER .* ENABLE( \w+)?);\n+")
+#: CLUSTER leaves this mark on an index. It is maintenance, and changes no row.
+_CLUSTERED = re.compile(r"(?m)\n*^ALTER TABLE .* CLUSTER ON .*;$")
 #: Only a superuser can become their owner, and no role of the source is one here. Nobody else sees the restore's transaction.
 _OF_SUPERUSERS = ("EVENT TRIGGER", "FOREIGN DATA WRAPPER")
 _AS_SUPERUSERS = """
@@ -68,6 +70,8 @@ class Dump:
             script += header[0], _AS_SUPERUSERS.format(body) if name.kind in _OF_SUPERUSERS else body
             if name.kind in ("TRIGGER", "EVENT TRIGGER"):
                 body = re.sub(r";\n+", ";\n", _TRIGGER_MODE.sub("", body))
+            elif name.kind in ("INDEX", "CONSTRAINT"):
+                body = _CLUSTERED.sub("", body)
             elif name.kind in ("ACL", "DEFAULT ACL"):  # their order is that of the grants
                 body = "\n".join(sorted(body.splitlines()))
             elif name.kind in ("TABLE", "MATERIALIZED VIEW") and " = heap;" not in access_method:

@@ -137,6 +137,6 @@ def _change(theirs: str | None, ours: str | None) -> str:
         return "is gone" if theirs is None else "is new"
     new, old = ([line.strip(" ,") for line in text.splitlines()] for text in (theirs, ours))
     for verb, lines, others in (("has", new, set(old)), ("lacks", old, set(new))):
-        if line := next((line for line in lines if line not in others), ""):
+        if line := next((line for line in lines if line and line not in others), ""):
             return f"now {verb} `{line if len(line) <= _QUOTED_MAX else '...' + line[-_QUOTED_MAX:]}`"
     return "has another order"
