@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +14,7 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.neon_formats import is_ipv4
-from ..module_utils.neon_outside import Fault, alertmanager, directory, identity_provider
+from ..module_utils.neon_outside import Fault, alertmanager, directory, identity_provider, of_others
 from ..module_utils.neon_s3 import STORE, Use, examine
 
 DOCUMENTATION = r"""
@@ -151,7 +152,7 @@ def backup_mistakes(backups: Mapping[str, str]) -> Iterator[Fault]:
         yield f"backup_s3_endpoint is set, but backup_target is the directory {target}", "unset it, or use s3://BUCKET/PREFIX"
     is_temporary = drill.rstrip("/") in ("/tmp", "/var/tmp")  # the drill can work in the sandbox's own
     for variable, path in (("backup_target", target), ("backup_drill_directory", "" if is_temporary else drill)):
-        if hidden := _HIDDEN.match(path):
+        if hidden := path.startswith("/") and _HIDDEN.match(os.path.realpath(path)):
             yield (
                 f"{variable} is {path}, and the service's sandbox hides /{hidden[1]}",
                 "choose another directory, such as one in /srv",
@@ -161,7 +162,8 @@ def backup_mistakes(backups: Mapping[str, str]) -> Iterator[Fault]:
 def _of_backups(backups: Mapping[str, str], user: str, pending: Mapping[str, Any]) -> Iterator[Check]:
     yield partial(directory, backups["drill_directory"], "backup_drill_directory", "nobody", must_exist=True)
     if not backups["target"].startswith("s3://"):
-        yield partial(directory, backups["target"], "backup_target", user)
+        target = backups["target"], "backup_target", user
+        yield lambda: of_others(*target) or directory(*target)
     elif not is_pending(backups["endpoint"], pending):
         bucket, _, prefix = backups["target"].removeprefix("s3://").partition("/")
         is_created = (backups["endpoint"].rstrip("/"), bucket) in {(url.rstrip("/"), name) for url, name in pending["buckets"]}

@@ -101,6 +101,15 @@ def _discover(issuer: str, trusted: ssl.SSLContext) -> Fault | None:
     return None
 
 
+def of_others(path: str, variable: str, user: str) -> Fault | None:
+    """The run would give the directory to ``user`` alone, and so lock out whoever has files in it."""
+    place = Path(path)
+    owners = {entry.pw_uid for entry in pwd.getpwall() if entry.pw_name == user}
+    if os.path.isdir(place) and place.stat().st_uid not in owners and any(one.name != "lost+found" for one in place.iterdir()):
+        return f"{path} has files, and does not belong to the user {user}", f"name a new directory in it as {variable}"
+    return None
+
+
 def directory(path: str, variable: str, user: str, *, must_exist: bool = False) -> Fault | None:
     """Whether ``user``, who may not exist yet, can write there once the run has created the directory for that user."""
     place = next(one for one in (Path(path), *Path(path).parents) if os.path.lexists(one))

@@ -273,7 +273,7 @@ def refusal(answer: Answer, bucket: str, use: Use = OF_THE_CLUSTER) -> Fault | N
             f"the object store refuses the session token ({answer.code})",
             "renew remote_storage_session_token and its keys, or set remote_storage_credential_process, which renews them",
         )
-    if answer.status == 403:
+    if answer.status == 403 and answer.code:  # without a code, it is no object store
         return (
             f"bucket {bucket} belongs to another account, or the keys have no access to it",
             f"choose another {use.bucket}, or other keys in {use.keys}_access_key and _secret_key",

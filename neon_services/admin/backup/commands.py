@@ -58,6 +58,7 @@ def add_backup_options(parser: argparse.ArgumentParser) -> None:
         "--keep", type=_duration, metavar="DURATION", help="delete what no restore to a time within this needs (default: never)"
     )
     add("--base-every", type=_duration, default="7d", metavar="DURATION", help="between base backups (default: %(default)s)")
+    add("--check", action="store_true", help="only check that the branches exist and the recipients are valid")
     add("--new-base", action="store_true", help="take a base backup now")
     add(
         "--interval",
@@ -94,7 +95,7 @@ def back_up(cluster: Cluster, arguments: argparse.Namespace) -> Result:
     target = Target(arguments.target, arguments.s3_endpoint, arguments.s3_region)
     policy = Policy(arguments.encrypt_to, arguments.base_every, arguments.keep, arguments.interval)
     run = Run(cluster, arguments.branches, target, policy, arguments.reports)
-    return run.perform(arguments.identity, new_base=arguments.new_base)
+    return run.check() if arguments.check else run.perform(arguments.identity, new_base=arguments.new_base)
 
 
 def verify(arguments: argparse.Namespace) -> Result:

@@ -11,7 +11,7 @@ from neon_services.admin.backup.age import checked_recipients
 from neon_services.admin.backup.branch import BranchBackup, Placement, Policy
 from neon_services.admin.backup.catalog import format_time
 from neon_services.admin.backup.target import Target
-from neon_services.admin.cluster import Cluster, Node, Tenant
+from neon_services.admin.cluster import Cluster, Node, Tenant, Timeline
 from neon_services.admin.output import Result
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.lsn import format_lsn
@@ -25,6 +25,14 @@ class Run:
         self._backups: dict[str, BranchBackup] = {}
         self._placements: dict[str, Placement] = {}  # of the branches whose last copy of WAL succeeded
         self._errors: dict[str, Exception] = {}  # of this run
+
+    def check(self) -> Result:
+        """Of the recipients and the branches, without writing anything. Raises ConfigError."""
+        checked_recipients(self._policy.recipients, None)
+        tenants = self._cluster.tenants()
+        for name in self._names:
+            self._find(name, tenants)
+        return Result(message="The branches exist, and all recipients are valid.")
 
     def perform(self, identity: Path | None, *, new_base: bool) -> Result:
         """The key in ``identity`` is a further recipient. Raises the first error if every branch has failed."""
@@ -66,12 +74,16 @@ class Run:
                     self._copy_branch(name, tenants, nodes)
         self._report(ended=False)
 
-    def _copy_branch(self, name: str, tenants: list[Tenant], nodes: list[Node]) -> None:
+    def _find(self, name: str, tenants: list[Tenant]) -> tuple[Tenant, Timeline]:
         tenant, timeline = self._cluster.timeline(name, tenants)
         if tenant.deleted:
             raise ConfigError(f"the project of {name!r} is deleted: recover it, or end its backup")
         if not timeline.branch_id:
             raise ConfigError(f"{name!r} is not a branch, or the control plane is of an earlier release")
+        return tenant, timeline
+
+    def _copy_branch(self, name: str, tenants: list[Tenant], nodes: list[Node]) -> None:
+        tenant, timeline = self._find(name, tenants)
         placement = Placement(nodes, tenant, timeline)
         if name not in self._backups:
             self._backups[name] = BranchBackup(self._cluster.client, self._target, self._policy, placement)

@@ -13,6 +13,13 @@
     lock_timeout: 300
   when: backup_age_recipients | length > 0 and not ansible_check_mode
 
+# Before the schedule changes, so that a typing error leaves a working one in place.
+- name: Check backup_branches and backup_age_recipients
+  ansible.builtin.command:
+    argv: "{{ __backup_check_command }}"
+  changed_when: false
+  when: not ansible_check_mode and 'backups' not in cluster_tolerated_outages | neon_list
+
 - name: Install the backup's credentials, services and timers
   neon_files:
     files: "{{ __backup_directories + (__backup_bucket_files if __backup_to_bucket else __backup_target_directory) + __backup_unit_files }}"

@@ -17,6 +17,9 @@ __backup_command: >-
      + (['--keep', backup_keep] if backup_keep else [])
      + (['--identity', __backup_drill_key] if backup_age_recipients else [])
      + ['--encrypt-to'] | product(backup_age_recipients | neon_list) | flatten }}
+__backup_check_command: >-
+  {{ ['/usr/local/sbin/neon-admin', 'backup', '--check', '--to', backup_target] + backup_branches | neon_list
+     + ['--encrypt-to'] | product(backup_age_recipients | neon_list) | flatten }}
 __backup_drill_command: >-
   {{ ['/usr/local/sbin/neon-admin', 'verify-backup'] + backup_branches | neon_list + __backup_common
      + ['--from', backup_target, '--rotate', '--directory', backup_drill_directory]

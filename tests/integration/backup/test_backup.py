@@ -283,6 +283,8 @@ def test_age(shell, shop):
     files[-1].write_bytes(files[-1].read_bytes()[:-1])
     assert "recovery failed" in backups.verify("--identity backup.key", status=1)
     assert "is encrypted" in backups.run(status=2) and len(backups.catalog()["chains"]) == 2
+    assert "malformed recipient" in backups.run(f"--check --encrypt-to {recipient[:-1]}", status=2)
+    assert "recipients are valid" in backups.run(f"--check --encrypt-to {recipient}")
     assert "AGE-SECRET" not in backups.run("--encrypt-to $(tail -n 1 backup.key)", status=2)
 
 

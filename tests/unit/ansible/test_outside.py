@@ -188,6 +188,18 @@ def test_the_directories_of_backups_are_checked(faults: Faults) -> None:
     assert "/proc is not writable" in found and "correct backup_drill_directory" in found
 
 
+def test_a_directory_of_others_or_behind_a_link_into_a_hidden_one_is_refused(
+    faults: Faults, load: Load, tmp_path: Path
+) -> None:
+    (tmp_path / "file").touch()
+    assert (
+        "name a new directory in it"
+        in load("module_utils/neon_outside.py").of_others(str(tmp_path), "backup_target", "daemon")[1]
+    )
+    (tmp_path / "link").symlink_to("/home")
+    assert "hides /home" in faults(backups={"target": f"{tmp_path}/link/backups", "drill_directory": "/var/tmp"})["settings"]
+
+
 def test_a_directory_may_be_missing_but_not_out_of_reach(load: Load) -> None:
     directory = load("module_utils/neon_outside.py").directory
     with tempfile.TemporaryDirectory() as name:  # other users may not enter pytest's
