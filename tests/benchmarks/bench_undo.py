@@ -21,6 +21,7 @@ from tests.support.row_history import ask, commit, position
 
 _TABLE = "create table users (id int primary key, plan text, logins int default 0, email text, seen timestamptz default now())"
 _LOGIN = "\\set id random(1, {})\nupdate users set logins = logins + 1, seen = now() where id = :id\n"
+_TARGETS = {"apply": "< 60 s and twice the way by hand; ten times the rows in 12 times that", "batches": "a wait < 1 s"}
 _WAYS = ("hand", "apply", "busy", "batches")
 
 
@@ -53,14 +54,14 @@ def longest_wait(project, rows):
 
 @contextmanager
 def most_memory():
-    """In MB, the largest private memory of the job, and of the backend that applies the undo."""
+    """In MB, the largest private memory of a compute_ctl, which the job is, and of the backend that applies the undo."""
     found, stop = {"job": 0, "backend": 0}, threading.Event()
 
     def watch():
         while not stop.wait(0.25):
             for process in Path("/proc").glob("[0-9]*"):
                 with suppress(OSError, IndexError):  # it has ended
-                    is_job = (process / "cwd").readlink().name.startswith("history-")
+                    is_job = (process / "comm").read_text().startswith("compute_ctl")
                     size = int((process / "status").read_text().split("RssAnon:")[1].split()[0]) >> 10
                     if is_job or (process / "cmdline").read_text().rstrip("\0 ").endswith(("DO", "CREATE TABLE AS")):
                         found["job" if is_job else "backend"] = max(found["job" if is_job else "backend"], size)
@@ -106,7 +107,7 @@ def main():
         for millions in arguments.millions:
             for way in arguments.ways:
                 seconds, more = measure(whole, int(millions * 1e6), way)
-                row(f"{millions:g} million rows: {way}", f"{seconds:.1f} s", more)
+                row(f"{millions:g} million rows: {way}", f"{seconds:.1f} s {more}", _TARGETS.get(way, ""))
 
 
 if __name__ == "__main__":

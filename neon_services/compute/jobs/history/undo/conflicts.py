@@ -95,11 +95,10 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         def counts(one: Attribute) -> str:  # rows that have moved may be paired wrongly, so they must be unchanged as a whole
             return "true" if has_moves else target.restores(one)
 
-        clashes = ", ".join(
-            f"CASE WHEN {counts(one)} AND NOT ({is_still(one, 'm')} OR u.had AND {is_still(one, 'o')})"
-            f" THEN {literal(one.name)} END"
-            for one in compared
-        )
+        is_changed = {
+            one.name: f"{counts(one)} AND NOT ({is_still(one, 'm')} OR u.had AND {is_still(one, 'o')})" for one in compared
+        }
+        clashes = ", ".join(f"CASE WHEN {test} THEN {literal(name)} END" for name, test in is_changed.items())
         is_back = all_of(f"(NOT {target.restores(one)} OR {is_still(one, 'o')})" for one in compared)
         newer = [one for one in target.attributes if one not in target.fields.values() and not one.generated]
         has_newer = any_of(f"num_nonnulls(t.p{one.number}) > 0" for one in newer)
@@ -109,11 +108,12 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         return f"""SELECT *, CASE WHEN is_broken THEN {literal(_BETWEEN)}
       WHEN NOT has THEN CASE WHEN tid IS NULL THEN NULL WHEN is_back THEN '' ELSE 'another row has its key now' END
       WHEN tid IS NULL THEN CASE WHEN had OR {has_moves or target.key is None} THEN '{CHANGED}' ELSE '' END
-      WHEN had AND is_back THEN '' WHEN clashes <> '{{}}' THEN '{CHANGED}'
+      WHEN had AND is_back THEN '' WHEN clashes IS NOT NULL THEN '{CHANGED}'
       WHEN NOT had AND has_newer THEN 'it has a value in a column that was added since'
       WHEN had AND is_identity THEN 'no UPDATE can set a GENERATED ALWAYS identity: make it BY DEFAULT first' END AS state
     FROM (SELECT u.n, t.tid, u.had, u.has, u.is_broken, u.d, {is_back} AS is_back,
-      CASE WHEN u.has AND t.tid IS NOT NULL THEN array_remove(ARRAY[{clashes}]::text[], NULL) END AS clashes,
+      CASE WHEN u.has AND t.tid IS NOT NULL AND {any_of(is_changed.values())}
+        THEN array_remove(ARRAY[{clashes}]::text[], NULL) END AS clashes,
       {has_newer} AS has_newer, {is_identity} AS is_identity{values}
       FROM {self._beside_present(target)} OFFSET 0) u"""
 
