@@ -18,8 +18,10 @@ log = logging.getLogger(__name__)
 REASON = "the proxy is stopping; connect again"
 GOODBYE = pgwire.error_response(f"terminating connection because {REASON}", "57P01", "FATAL")
 _POLL_S = 0.05
-# At each poll, how long a connection must have been quiet. Counting polls lets the stages stretch on a busy host.
+# At each poll, how long a connection must have been quiet. Counting polls lets the stages stretch on a busy host,
+# for a part of the drain's time.
 _QUIET_S = (0.75,) * 30 + (0.02,) * 10
+_STAGED_SHARE = 0.7
 
 
 class Drain:
@@ -41,10 +43,10 @@ class Drain:
         self.has_begun = True
         began, stages = time.monotonic(), iter(_QUIET_S)
         while left := (await asyncio.to_thread(established, ports)).count(b"\n"):
-            if time.monotonic() - began > timeout_s:
+            if (elapsed_s := time.monotonic() - began) > timeout_s:
                 log.warning("%d connections were not idle within %g s, and are cut off", left, timeout_s)
                 return
-            quiet_s = next(stages, 0)
+            quiet_s = next(stages, 0) if elapsed_s < timeout_s * _STAGED_SHARE else 0
             for close_if_idle in list(self._closers):
                 close_if_idle(quiet_s)
             await asyncio.sleep(_POLL_S)

@@ -68,6 +68,9 @@ class Election:
         is_unknown = any(peer.report is None and peer.silent_s < _SILENCE_S for peer in self._peers.values())
         return not is_unknown and not self.holders() and not any(report.holder for report in self._fresh_reports())
 
+    def hears_all(self) -> bool:
+        return len(self._fresh_reports()) == len(self._peers)
+
     def is_in_touch(self) -> bool:
         """Whether this host has reached most control planes just now."""
         return time.monotonic() < self._control_plane.reached_most_at() + _FRESH_S

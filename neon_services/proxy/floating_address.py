@@ -87,7 +87,8 @@ class FloatingAddress:
         if is_here(self._address):
             return f"{address} is on {holders[0]} and on another machine" if holders and self._is_announced() else ""
         if election.is_vacant() and self._is_announced():
-            return f"{address} is on a machine that is not one of the proxies, or that they cannot reach"
+            # A proxy that does not answer may be the holder.
+            return f"{address} is on a machine that is not one of the proxies" if election.hears_all() else ""
         if election.is_vacant():
             return f"no host has {address}"
         # Only a proxy that reaches the holder itself can tell a fault of the address from one of its own link.

@@ -84,7 +84,7 @@ class Host:
         control.proxy.argv += [f"--auth-endpoint=http://{ip}:{_CONTROL}/proxy/api/v1" for ip in ips if ip != self.ip]
         run_directory = self.cluster.base / f"{self.name}-run"  # not on the disk, as /run is not
         make_directory(run_directory)
-        control.proxy.argv += ["--proxy", "0.0.0.0:5432", "--run-directory", str(run_directory), "--drain-timeout", "10s"]
+        control.proxy.argv += ["--proxy", "0.0.0.0:5432", "--run-directory", str(run_directory), "--drain-timeout", "5s"]
         control.proxy.argv += ["--floating-address", FLOATING.ip, "--floating-name", self.name]
         control.proxy.argv += [f"--floating-peer=http://{ip}:{_PROXY_HTTP}" for ip in ips if ip != self.ip]
         keeper = [sys.executable, "-I", "-S", str(REPOSITORY / "roles/proxy/files/floating_address.py"), FLOATING.ip, "eth0"]
@@ -178,6 +178,15 @@ class Cluster:
                 host.make(undo)
             self._start()
             yield self
+
+    @contextlib.contextmanager
+    def stranger(self, address):
+        """A machine without services."""
+        self.network.plug_in("stranger", address)
+        try:
+            yield
+        finally:
+            self.network.unplug("stranger", address)
 
     def _start(self):
         for step in (Host.start, Host.wait_until_started):

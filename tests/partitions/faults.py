@@ -169,6 +169,13 @@ def add_second_holder(_, victim, __):
         yield
 
 
+@contextlib.contextmanager
+def give_address_to_a_stranger(cluster, *_):
+    """It announces nothing, as after a typing error on another machine."""
+    with cluster.stranger(FLOATING):
+        yield
+
+
 _LINK = {"words": "link between", "spares_victim": True, "moves_endpoints": 2}
 _HARMLESS = {"spares_victim": True, "moves_endpoints": 0}
 
@@ -187,6 +194,7 @@ FAULTS = {
     "address-hangs": Fault(lambda _, victim, __: hang_service(victim, "address"), holds=True, **_HARMLESS),
     "no-holder": Fault(lose_address, "no host has the floating address", breaks_address=True, **_HARMLESS),
     "two-holders": Fault(add_second_holder, "is on several hosts", breaks_address=True, holds=False, **_HARMLESS),
+    "stranger": Fault(give_address_to_a_stranger, "and on another machine", breaks_address=True, **_HARMLESS),
     "power-backlog": Fault(lose_power, "is down", backlog_mb=240),
     "crash": Fault(crash_computes, "is down", spares_victim=True),
     "hung-disk": Fault(lambda _, victim, __: hung(victim.disk), "has completed no write", limit_s=30),

@@ -32,6 +32,7 @@ _TIMEOUT_S = 3.0  # a node that takes longer is down
 _PROMPT_S = 1.0
 _PROXY_SILENCE_S = 12.0  # a proxy asks for moves every 5 s at least
 _PROXY_FRESH_S = 3.0  # one with a floating address asks twice a second
+_RETURN_S = 20.0  # in which a host that was cut off learns that the others work
 _NAMED = 3  # endpoints in one message
 
 
@@ -63,6 +64,7 @@ class Diagnosis:
     disk: DiskWatch | None = None  #: of the state directory
     behind_broken_links: Callable[[], set[tuple[str, str]]] = set
     _of_proxies: dict[str, AddressNews] = field(default_factory=dict)
+    _quiet_until: float = 0
     _placed: tuple[State | None, State | None, Sequence[Placement]] = (None, None, ())  # as of two states
     _seen: tuple[Seen | None, Inventory | None] = (None, None)
     _strangers: tuple[Seen | None, Mapping[int, set[str]]] = (None, {})  # tenants that the log does not know, as of one look
@@ -119,12 +121,14 @@ class Diagnosis:
 
     def _add_news_of_proxies(self, found: Findings) -> None:
         news = [one for one in self._of_proxies.values() if time.monotonic() < one.at + _PROXY_FRESH_S]
-        found.others += (Problem(Cause.ADDRESS, text) for text in sorted({one.problem for one in news} - {""}))
         if news and all(one.is_held_elsewhere for one in news):
             message = f"{socket.gethostname()} is cut off from most hosts, and one of those serves the floating address"
             found.others.append(Problem(Cause.LINK, message))
+            self._quiet_until = time.monotonic() + _RETURN_S
+        if time.monotonic() < self._quiet_until:  # the other control planes report what clients suffer from
             for problems in (found.of_nodes, found.others):
                 problems[:] = (replace(problem, blocks_clients=False) for problem in problems)
+        found.others += (Problem(Cause.ADDRESS, text) for text in sorted({one.problem for one in news} - {""}))
 
     def _placements(self, before: State, state: State) -> Sequence[Placement]:
         if self._placed[0] is not before or self._placed[1] is not state:

@@ -39,6 +39,7 @@ class Arp:
         self._address, self._interface = socket.inet_aton(address), interface
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._socket.bind((interface, _ARP))
+        self.rival_at = -math.inf  #: when a machine with a lower MAC address last probed for the address
 
     def announce(self) -> None:
         """A gratuitous ARP, which corrects every neighbour cache that has the address."""
@@ -56,9 +57,11 @@ class Arp:
         """Return the MAC address of another machine that has claimed the address meanwhile, if any."""
         deadline, own, claimant = time.monotonic() + seconds, self._socket.getsockname()[4], ""
         while (left_s := deadline - time.monotonic()) > 0 and select.select([self._socket], [], [], left_s)[0]:
-            mac, sender = _ARP_PACKET.unpack(self._socket.recv(_ARP_PACKET.size).ljust(_ARP_PACKET.size))[5:7]
+            mac, sender, _, wanted = _ARP_PACKET.unpack(self._socket.recv(_ARP_PACKET.size).ljust(_ARP_PACKET.size))[5:]
             if sender == self._address and mac != own:
                 claimant = mac.hex(":")
+            elif (sender, wanted) == (bytes(4), self._address) and mac < own:
+                self.rival_at = time.monotonic()
         return claimant
 
 
@@ -70,7 +73,7 @@ class Keeper:
         self._claimant = ""
 
     def step(self) -> None:
-        self._note_claim(self._arp.listen(_TICK_S))
+        self._note_claim(claimant := self._arp.listen(_TICK_S))
         left_s, now = self._lease_left_s(), time.monotonic()
         if not is_here(self._address):
             if left_s > 0:
@@ -79,13 +82,21 @@ class Keeper:
             self._ip("flush", "to", f"{self._address}/32")
             self._moved_at = now
             say(f"gave up {self._address}")
-        elif now > self._renewed_at + _ANNOUNCE_S:
-            self._renew(left_s)
+        else:
+            self._hold(claimant, left_s)
         if now < self._moved_at + _WAKING_S and now > self._woke_at + _ANNOUNCE_S:
             self._woke_at, is_holder = now, is_here(self._address)
             wake_clients(
                 self._address, clients_of_peers(self._address, self._proxy) if is_holder else clients_of(self._address)
             )
+
+    def _hold(self, claimant: str, left_s: float) -> None:
+        if claimant and claimant != self._claimant:
+            self._claimant = claimant
+            say(f"the machine {claimant} has {self._address} too")
+        if time.monotonic() > self._renewed_at + _ANNOUNCE_S:
+            self._arp.probe()  # a machine that has the address by mistake announces nothing
+            self._renew(left_s)
 
     def _take(self) -> None:
         self._arp.probe()
@@ -94,7 +105,8 @@ class Keeper:
             if claimant != self._claimant:
                 say(f"waiting for the machine {claimant} to give up {self._address}")
             self._note_claim(claimant)
-        elif (left_s := self._lease_left_s()) > 0:
+        elif (left_s := self._lease_left_s()) > 0 and time.monotonic() > self._arp.rival_at + 2 * _PROBE_S:
+            self._arp.announce()  # before the slow command, for a rival that is still listening
             self._renew(left_s)
             self._moved_at = time.monotonic()
             say(f"took {self._address}")

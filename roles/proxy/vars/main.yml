@@ -1,7 +1,7 @@
 __proxy_arguments: >-
   {{ ['--zone', proxy_zone, '--proxy', proxy_listen_address ~ ':' ~ proxy_pg_port,
       '--wss', proxy_listen_address ~ ':' ~ proxy_https_port, '--http', proxy_http_listen_address ~ ':' ~ proxy_http_port,
-      '--control-plane-token-file', cluster_token_dir ~ '/proxy.token', '--run-directory', '/run/neon-proxy', '--drain-timeout', '10s',
+      '--control-plane-token-file', cluster_token_dir ~ '/proxy.token', '--run-directory', '/run/neon-proxy', '--drain-timeout', '5s',
       '--tls-cert', endpoint_certificate_installed, '--tls-key', endpoint_certificate_installed_key]
      + (['--encrypted-network'] if cluster_mesh else [])
      + (proxy_load_balancers | neon_list | map('regex_replace', '^', '--proxy-protocol-from=') | list)

@@ -192,11 +192,13 @@ async def test_what_several_proxies_say_of_the_address_is_listed_once(cluster):
     assert await cluster.problems() == [("address", True)]
 
 
-async def test_a_host_that_is_cut_off_raises_no_alarm_while_another_serves_the_address(cluster):
+async def test_a_host_that_is_cut_off_raises_no_alarm_while_another_serves_the_address(cluster, monkeypatch):
     cluster.nodes.down = {"ps1"}
     cluster.diagnosis.note_proxy("a", "", is_held_elsewhere=True)
     assert await cluster.problems() == [("pageserver", False), ("link", False)]
     cluster.diagnosis.note_proxy("b", "", is_held_elsewhere=False)
+    assert await cluster.problems() == [("pageserver", False)], "it has only just returned"
+    monkeypatch.setattr(cluster.diagnosis, "_quiet_until", 0)
     assert await cluster.problems() == [("pageserver", True)]
 
 
