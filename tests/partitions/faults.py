@@ -163,7 +163,7 @@ def lose_address(cluster, *_):
 
 @contextlib.contextmanager
 def add_second_holder(_, victim, __):
-    """By hand, where no service removes it."""
+    """By hand, where no service removes or announces it. The first holder yields if its name comes later."""
     with stop_service(victim, "address"):
         victim.ip_address("add", f"{FLOATING.ip}/32", "dev", "eth0")
         yield
@@ -193,7 +193,7 @@ FAULTS = {
     "proxy-hangs": Fault(lambda _, victim, __: hang_service(victim, "proxy"), moves_endpoints=0, holds=True),
     "address-hangs": Fault(lambda _, victim, __: hang_service(victim, "address"), holds=True, **_HARMLESS),
     "no-holder": Fault(lose_address, "no host has the floating address", breaks_address=True, **_HARMLESS),
-    "two-holders": Fault(add_second_holder, "is on several hosts", breaks_address=True, holds=False, **_HARMLESS),
+    "two-holders": Fault(add_second_holder, f"address {FLOATING.ip} is on", breaks_address=True, holds=False, **_HARMLESS),
     "stranger": Fault(give_address_to_a_stranger, "and on another machine", breaks_address=True, **_HARMLESS),
     "power-backlog": Fault(lose_power, "is down", backlog_mb=240),
     "crash": Fault(crash_computes, "is down", spares_victim=True),
