@@ -4330,13 +4330,13 @@ components:
           maxItems: 10000
           default: []
         since:
-          description: A time or an LSN. All later writes to the named tables are undone.
+          description: A time or an LSN. All writes to the named tables from then on are undone.
           anyOf:
           - {type: string}
           - {type: 'null'}
           default: null
         until:
-          description: Where that period ends. Defaults to now.
+          description: Where that period ends. It has no default, so that a second run undoes no later write.
           anyOf:
           - {type: string}
           - {type: 'null'}

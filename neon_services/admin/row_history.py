@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable
@@ -34,6 +35,7 @@ def _ask(cluster: Cluster, arguments: Namespace, kind: str, **body: Any) -> Any:
     body |= {"role_name": arguments.role} if "role" in arguments else {}
     job, progress = cluster.control("POST", f"{path}/{kind}", body), Progress()
     shown = ""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cancels the job
     try:
         while job["state"] == "running":
             if job.get("progress", shown) != shown:
@@ -42,7 +44,8 @@ def _ask(cluster: Cluster, arguments: Namespace, kind: str, **body: Any) -> Any:
     except KeyboardInterrupt:
         if (job := cluster.control("DELETE", f"{path}/jobs/{job['id']}"))["state"] != "finished":
             progress.step(
-                "Cancelled." + " Rows that were committed stay undone: run the command again for the rest." * ("apply" in body)
+                "Cancelled."
+                + " Rows that were committed stay undone: run the command again for the rest." * ("in_batches" in body)
             )
             raise
     if job["state"] == "failed":
@@ -150,11 +153,11 @@ def add_commands(command: Callable[..., ArgumentParser]) -> None:
     show.add_argument("id", metavar="ID", help="of the transaction, from the list")
     # With nargs="*", argparse would refuse IDs that follow an option.
     undo.add_argument(
-        "id", metavar="ID", nargs="+", default=[], help="of transactions; or use --since and --table"
+        "id", metavar="ID", nargs="+", default=[], help="of transactions; or use --since, --until and --table"
     ).required = False
     for sub in (listing, undo, diff):
         sub.add_argument("--since", metavar="MOMENT", help="a time such as 2026-12-17T15:00:00Z, or an LSN")
-        sub.add_argument("--until", metavar="MOMENT", help="likewise (default: now)")
+        sub.add_argument("--until", metavar="MOMENT", help="likewise" + " (default: now)" * (sub is not undo))
     diff.add_argument("--base", metavar="BRANCH", help="to compare with (default: the parent; with --since, the branch itself)")
     undo.add_argument("--skip-conflicts", action="store_true", help="leave out the rows that have conflicts")
     undo.add_argument("--fire-triggers", action="store_true", help="do not disable triggers during the undo")

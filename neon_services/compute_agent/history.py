@@ -42,7 +42,7 @@ class HistoryJob(Upgrade):
 
     @property
     def progress(self) -> str:
-        return (self._job and self._job.error) or "starting"
+        return "finishing" if self.report else (self._job and self._job.error) or "starting"
 
     def _outcome(self, what: str, job: Compute) -> Outcome:
         if not (outcome := super()._outcome(what, job)).problem:

@@ -56,8 +56,10 @@ class UndoBody(_RowsBody, kw_only=True):
 
     transaction_id: Annotated[str | None, about("From the list.")] = None
     transaction_ids: Annotated[list[str], msgspec.Meta(max_length=10_000), about("In any order.")] = []
-    since: Annotated[str | None, about("A time or an LSN. All later writes to the named tables are undone.")] = None
-    until: Annotated[str | None, about("Where that period ends. Defaults to now.")] = None
+    since: Annotated[str | None, about("A time or an LSN. All writes to the named tables from then on are undone.")] = None
+    until: Annotated[
+        str | None, about("Where that period ends. It has no default, so that a second run undoes no later write.")
+    ] = None
     columns: Annotated[list[str], about("Undo only the updates of these, each as COLUMN or TABLE.COLUMN.")] = []
     except_columns: Annotated[list[str], about("These keep their present values, and cause no conflict.")] = []
     skip_conflicts: Annotated[bool, about("Leave out the rows with conflicts. Otherwise one of them prevents the undo.")] = (
@@ -175,8 +177,8 @@ class RowHistoryHandlers:
         """Undo transactions: get the SQL and its conflicts, try it on a new branch, or apply it."""
         body, jobs = await read_body(request, UndoBody), history_jobs(self._services, request)
         ids = body.transaction_ids if body.transaction_id is None else [body.transaction_id, *body.transaction_ids]
-        if bool(ids) == bool(body.since) or (ids and body.until) or (body.since and not body.tables):
-            raise Refused(422, "name either transactions from the list, or a period by its start (since) and its tables")
+        if bool(ids) == bool(body.since) or bool(body.since) != bool(body.until) or (body.since and not body.tables):
+            raise Refused(422, "name either transactions from the list, or a period by since, until and its tables")
         if (body.apply and body.trial) or (body.in_batches and not (body.apply or body.trial)):
             raise Refused(422, "either apply the undo or try it; batches need one of the two")
         order = await (self._of_transactions(jobs, ids) if ids else self._of_period(jobs, body))

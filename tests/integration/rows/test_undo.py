@@ -117,6 +117,18 @@ def test_batches_wait_for_a_locked_row_and_go_on_after_a_cancellation(shop):
     assert shop.sql("select sum(logins) from users") == [(4,)]
 
 
+def test_batches_lock_no_table_for_one_conflict(new_project):
+    (project := new_project()).sql(
+        "create table t (id int primary key, email text unique); insert into t select g, g from generate_series(0, 11000) g"
+    )
+    mistake = commit(project, "update t set email = null where id > 0")
+    project.sql("insert into t values (-1, '7')")
+    with project.connect() as application:
+        application.execute("begin; update t set email = 'open' where id = 0")
+        (table,) = undo(project, [mistake], "batches")["undo"]
+    assert (table["undone"], table["skipped"]) == (10999, 1)
+
+
 @pytest.mark.parametrize("way", _WAYS)
 def test_a_reload_with_its_cascade_and_a_restarted_sequence(new_project, way):
     (project := new_project()).sql("""
@@ -168,12 +180,70 @@ def test_a_publication_that_forbids_the_undo_is_a_conflict(shop):
     assert undo(shop, [mistake])["undo"][0]["undone"] == 1
 
 
+_INSENSITIVE = "create collation loose (provider = icu, locale = 'und-u-ks-level2', deterministic = false)"
+#: The tables, the mistake, and options. Afterwards table t must be as before.
+_ODD = {
+    "an index with its own collation": (
+        f'{_INSENSITIVE}; create table t (k text collate loose not null, v int); create unique index on t (k collate "C");'
+        "insert into t values ('a', 1), ('A', 5)",
+        "update t set v = 5",
+        {},
+    ),
+    "a quoted parent": (
+        'create table "P" (n int); create table t () inherits ("P"); insert into t values (1)',
+        'delete from "P"',
+        {"tables": ["P"]},
+    ),
+    "quoted identifiers": (
+        """create table t (x xml, v int2vector); insert into t values ('<?xml version="1.0" encoding="UTF-8"?><a/>', '');"""
+        "alter database neondb set quote_all_identifiers = on",
+        "delete from t",
+        {},
+    ),
+    "two collations in a foreign key": (
+        'create table p (k text collate "C" primary key); create table t (k text collate "POSIX");'
+        "alter table t add foreign key (k) references p on delete cascade; insert into p values ('a'); insert into t values ('a')",
+        "delete from p",
+        {},
+    ),
+    "checks of the whole row and of a rounded column": (
+        "create table t (x numeric, g numeric(5, 0) generated always as (x) stored check (g >= 1)); insert into t values (0.6);"
+        "create function ok(t) returns bool return true; alter table t add check (ok(t))",
+        "delete from t",
+        {},
+    ),
+}
+
+
+@pytest.mark.parametrize("case", _ODD)
+def test_unusual_tables_return(new_project, case):
+    (tables, statements, options), project = _ODD[case], new_project()
+    project.sql(tables)
+    column = "x::text" if "xml" in tables else "t::text"
+    before = project.sql(rows := f"select {column} from t order by 1")
+    for way in ("file", "apply"):
+        undo(project, [commit(project, statements)], way, **options)
+        assert project.sql(rows) == before
+
+
+def test_a_newer_type_or_policy_gives_no_wrong_result(shop):
+    shop.sql("create type place as (lat int, lon int); create table t as select (1, 2)::place as p")
+    mistake = commit(shop, "drop table t; insert into users values (0)")
+    shop.sql("drop type place; create type place as (lon int, lat int)")
+    shop.sql("create role clerk login password 'a long and own password'; grant all on users to clerk")
+    assert "column p of public.t returns as text" in " ".join(undo(shop, [mistake], tables=["t"])["notes"])
+    mistake = commit(shop, "insert into users values (-1)")
+    shop.sql("alter table users enable row level security")
+    report = undo(shop, [mistake], role_name="clerk", password="a long and own password")
+    assert report["undo"] == [] and "it has row security now" in " ".join(report["notes"])
+
+
 def test_bytes_of_a_database_without_an_encoding_return(shop):
     shop.sql("create database bytes encoding sql_ascii template template0 locale 'C'")
     shop.sql(r"create table t (id int primary key, v text); insert into t values (1, E'\xff\xe4')", database="bytes")
     since = position(shop)
     shop.sql("delete from t", database="bytes")
-    undo(shop, [], since=since, tables=["t"], database_name="bytes")
+    undo(shop, [], since=since, until=position(shop), tables=["t"], database_name="bytes")
     assert shop.sql(r"select v = E'\xff\xe4' from t", database="bytes") == [(True,)]
 
 
@@ -185,5 +255,6 @@ def test_an_applied_undo_needs_the_password_and_the_rights_of_its_role(shop):
     assert "permission denied" in ask(shop, "undo", **body, apply=True, password="a long and own password")
     for wrong in ({"since": position(shop)}, {"apply": True, "trial": True}, {"in_batches": True}):
         assert shop.refused("POST", path, body | wrong)[0] == 422
-    assert "its tables" in shop.refused("POST", path, {"since": position(shop)})[1]
+    for open_period in ({"since": position(shop), "until": position(shop)}, {"since": position(shop), "tables": ["users"]}):
+        assert "until and its tables" in shop.refused("POST", path, open_period)[1]
     assert len(shop.sql(_WRONG)) == 3000

@@ -107,12 +107,8 @@ class Table(msgspec.Struct, frozen=True):
     def is_among(self, names: Sequence[str]) -> bool:
         """With or without the schema. A table stands for its partitions and children, and no name for all tables."""
         labels = (self.label, *self.ancestors, *self.parents)
-        own = {
-            self.name,
-            *labels,
-            *(label.replace('"', "") for label in labels),
-            *(label.partition(".")[2] for label in labels),
-        }
+        own = {self.name, *labels, *(label.partition(".")[2] for label in labels)}
+        own |= {name.replace('"', "") for name in own}
         return not names or not own.isdisjoint(names)
 
 
@@ -153,6 +149,7 @@ class Past:
         if not found:
             raise Objection(f"database {order.database} did not exist at that moment: choose another moment or database")
         admin, reader, login = await stack.enter_async_context(await server.connect(order.database)), None, ""
+        await admin.execute("SET quote_all_identifiers = off")  # names of types are compared as text
         if order.role:
             if reaches_host and not order.may_reach_host:
                 raise Objection(f"role {order.role} was a superuser then: name another role, or ask a cluster administrator")

@@ -10,7 +10,10 @@ from neon_services.compute.sessions import column
 T = TypeVar("T")
 
 #: These travel as another type. The output of XML omits its declaration, and that of the others depends on the search path.
-_CARRIERS = {"xml": "text"} | {f"reg{name}": "oid" for name in ("class", "type", "proc", "procedure", "oper", "operator")}
+NAMING_TYPES = [
+    f"reg{name}" for name in ["class", "collation", "config", "dictionary", "oper", "operator", "proc", "procedure", "type"]
+]
+_CARRIERS = {"xml": "text"} | dict.fromkeys(NAMING_TYPES, "oid")
 _CARRIERS |= {f"{name}[]": f"{carrier}[]" for name, carrier in _CARRIERS.items()}
 _COLLATE = "coalesce((SELECT ' COLLATE ' || oid::regcollation FROM pg_collation WHERE oid = {} AND collname <> 'default'), '')"
 _NUMBERS = """array(SELECT refobjsubid FROM pg_depend WHERE (classid, objid) = ('pg_class'::regclass, indexrelid)
@@ -30,8 +33,8 @@ SELECT json_build_object('number', attnum, 'name', attname, 'type', format_type(
   'base', (SELECT format_type(oid, -1) FROM levels JOIN pg_type USING (oid) WHERE number = attnum AND typtype <> 'd'),
   'collation', {_COLLATE.format("attcollation")},
   'parts', array(SELECT format_type(oid, NULL) FROM used WHERE number = attnum),
-  'has_binary_form', (SELECT bool_and(typsend <> 0 AND typreceive <> 0) FROM used JOIN pg_type USING (oid)
-    WHERE number = attnum),
+  'has_binary_form', (SELECT bool_and(typsend <> 0 AND typreceive <> 0 AND typname NOT IN ('int2vector', 'oidvector'))
+    FROM used JOIN pg_type USING (oid) WHERE number = attnum),
   'is_required', attnotnull OR EXISTS (SELECT FROM levels JOIN pg_type USING (oid) WHERE number = attnum AND typnotnull),
   'checks', array(SELECT json_build_array(conname, pg_get_expr(conbin, 0))
     FROM levels JOIN pg_constraint ON contypid = levels.oid WHERE number = attnum AND contype = 'c'),
@@ -50,16 +53,20 @@ SELECT json_build_object('label', indexrelid::regclass::text, 'is_exclusion', in
     FROM generate_series(1, indnkeyatts) n),
   'operators', {_OPERATORS.format(f"coalesce(conexclop, {_EQUALITY})")},
   'key', CASE WHEN indisunique AND NOT indisexclusion AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+    AND NOT EXISTS (SELECT FROM unnest(indkey::int2[], indcollation::oid[]) k(n, own), pg_attribute
+      WHERE (attrelid, attnum) = (indrelid, n) AND attcollation <> own)
     THEN indkey[0:indnkeyatts - 1] ELSE '{{}}' END,
   'numbers', array_remove(indkey::int2[]::int[] || {_NUMBERS}, 0))
 FROM pg_index LEFT JOIN pg_constraint ON (conindid, conrelid) = (indexrelid, indrelid) AND conexclop IS NOT NULL
-WHERE indrelid = %s::oid AND indisready AND (indisunique OR indisexclusion) ORDER BY indexrelid
+WHERE indrelid = %s::oid AND indisready AND (indisunique OR indisexclusion)
+  AND concat(indexprs, indpred) !~ ':varattno 0 ' ORDER BY indexrelid
 """
 # Postgres tests a constraint that is not valid at every update, so that one counts as being about all columns.
+# An expression of the whole row, whose column has the number 0, is left to Postgres here and above.
 _CHECKS = """
 WITH own(oid) AS (SELECT %s::oid)
-SELECT json_build_array(conname, pg_get_expr(conbin, conrelid), CASE WHEN convalidated AND 0 <> ALL (conkey) THEN conkey END)
-FROM own JOIN pg_constraint ON conrelid = own.oid WHERE contype = 'c'
+SELECT json_build_array(conname, pg_get_expr(conbin, conrelid), CASE WHEN convalidated THEN conkey END)
+FROM own JOIN pg_constraint ON conrelid = own.oid WHERE contype = 'c' AND conbin::text !~ ':varattno 0 '
 UNION ALL SELECT json_build_array('of its partition', bound, NULL) FROM own, pg_get_partition_constraintdef(oid) bound
 WHERE bound IS NOT NULL
 """
@@ -73,6 +80,9 @@ family(oid) AS (SELECT oid FROM own UNION SELECT relid FROM own, pg_partition_an
 SELECT json_build_object('child', {_END.format(table="conrelid", names=_NAMES.format("conkey", "conrelid"))},
   'parent', {_END.format(table="confrelid", names=_NAMES.format("confkey", "confrelid"))},
   'operators', {_OPERATORS.format("conpfeqop")}, 'parent_operators', {_OPERATORS.format("conppeqop")},
+  'collations', array(SELECT CASE WHEN p.attcollation <> c.attcollation THEN {_COLLATE.format("p.attcollation")} ELSE '' END
+    FROM unnest(confkey, conkey) WITH ORDINALITY k(parent, child, i), pg_attribute p, pg_attribute c
+    WHERE (p.attrelid, p.attnum, c.attrelid, c.attnum) = (confrelid, parent, conrelid, child) ORDER BY i),
   'acts_on_update', confupdtype <> 'a', 'acts_on_delete', confdeltype <> 'a')
 FROM own, pg_constraint WHERE contype = 'f' AND conparentid = 0 AND (conrelid IN (TABLE family) OR confrelid IN (TABLE family))
 """
@@ -105,6 +115,11 @@ class Attribute(msgspec.Struct, frozen=True):
     constant: str | None  #: its default, if that is a constant
     has_default: bool
     is_identity: bool  #: GENERATED ALWAYS
+
+    @property
+    def rounding(self) -> str:
+        """A type that rounds as the column does, and has no constraints."""
+        return self.type if self.modifier >= 0 else self.base
 
     @property
     def carrier(self) -> str:
@@ -150,6 +165,7 @@ class ForeignKey(msgspec.Struct, frozen=True):
     parent: End
     operators: tuple[str, ...]
     parent_operators: tuple[str, ...]
+    collations: tuple[str, ...]  #: the parent's COLLATE clauses, where the child has another collation
     acts_on_update: bool  #: it is not NO ACTION
     acts_on_delete: bool
 

@@ -67,13 +67,13 @@ def _composed(target: Target) -> str:
     )
     breaks = any_of(
         f"d[{at}] AND previous[{at}] IS NOT NULL"
-        f" AND NOT {same(one, f'o{one.number}', f'nth_value(m{one.number}, previous[{at}]) OVER whole')}"
+        f" AND NOT {same(one, f'o{one.number}', f'pg_catalog.nth_value(m{one.number}, previous[{at}]) OVER whole')}"
         for at, one in fields
         if one in target.restored
     )
     ends = ", ".join(
-        f"nth_value(o{one.number}, coalesce(firsts[{at}], 1)) OVER whole AS o{one.number},"
-        f" nth_value(m{one.number}, coalesce(lasts[{at}], 1)) OVER whole AS m{one.number}"
+        f"pg_catalog.nth_value(o{one.number}, coalesce(firsts[{at}], 1)) OVER whole AS o{one.number},"
+        f" pg_catalog.nth_value(m{one.number}, coalesce(lasts[{at}], 1)) OVER whole AS m{one.number}"
         for at, one in fields
     )
     joined = (
@@ -96,7 +96,7 @@ def _without_key(target: Target) -> str:
     )
     return (
         "SELECT row_number() OVER (ORDER BY side DESC) AS n, side = 'before' AS had, side = 'after' AS has,\n"
-        f"    false AS is_broken, array_fill(true, ARRAY[{len(numbers)}]) AS d{values}\n"
+        f"    false AS is_broken, pg_catalog.array_fill(true, ARRAY[{len(numbers)}]) AS d{values}\n"
         "  FROM (SELECT *, row_number() OVER own > count(*) OVER (PARTITION BY image) - count(*) OVER own AS is_left\n"
         f"    FROM (SELECT *, {target.text('c')} AS image FROM {target.images}) u WINDOW own AS (PARTITION BY image, side)) u\n"
         "  WHERE is_left"

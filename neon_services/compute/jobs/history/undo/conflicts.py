@@ -89,6 +89,8 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         has_moves = any(target in members for members in self._moving.values())
         compared = target.restored if has_moves or target.counts.inserted or target.counts.deleted else target.updated
 
+        may_have_moved = has_moves or target.key is None or bool(target.table.ancestors)
+
         def is_still(one: Attribute, image: str) -> str:
             return same(one, f"t.p{one.number}::{one.carrier}", f"u.{image}{one.number}", is_stored=True)
 
@@ -101,19 +103,19 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         clashes = ", ".join(f"CASE WHEN {test} THEN {literal(name)} END" for name, test in is_changed.items())
         is_back = all_of(f"(NOT {target.restores(one)} OR {is_still(one, 'o')})" for one in compared)
         newer = [one for one in target.attributes if one not in target.fields.values() and not one.generated]
-        has_newer = any_of(f"num_nonnulls(t.p{one.number}) > 0" for one in newer)
+        has_newer = any_of(f"pg_catalog.num_nonnulls(t.p{one.number}) > 0" for one in newer)
         is_identity = target.touches([one for one in target.attributes if one.is_identity]) or "false"
         used = [one for one in target.attributes if one in self._used[target.number]]
         values = "".join(f", t.p{one.number}, {self._wanted(target, one)} AS w{one.number}" for one in used)
         return f"""SELECT *, CASE WHEN is_broken THEN {literal(_BETWEEN)}
       WHEN NOT has THEN CASE WHEN tid IS NULL THEN NULL WHEN is_back THEN '' ELSE 'another row has its key now' END
-      WHEN tid IS NULL THEN CASE WHEN had OR {has_moves or target.key is None} THEN '{CHANGED}' ELSE '' END
+      WHEN tid IS NULL THEN CASE WHEN had OR {may_have_moved} THEN '{CHANGED}' ELSE '' END
       WHEN had AND is_back THEN '' WHEN clashes IS NOT NULL THEN '{CHANGED}'
       WHEN NOT had AND has_newer THEN 'it has a value in a column that was added since'
       WHEN had AND is_identity THEN 'no UPDATE can set a GENERATED ALWAYS identity: make it BY DEFAULT first' END AS state
     FROM (SELECT u.n, t.tid, u.had, u.has, u.is_broken, u.d, {is_back} AS is_back,
       CASE WHEN u.has AND t.tid IS NOT NULL AND {any_of(is_changed.values())}
-        THEN array_remove(ARRAY[{clashes}]::text[], NULL) END AS clashes,
+        THEN pg_catalog.array_remove(ARRAY[{clashes}]::text[], NULL) END AS clashes,
       {has_newer} AS has_newer, {is_identity} AS is_identity{values}
       FROM {self._beside_present(target)} OFFSET 0) u"""
 
@@ -151,7 +153,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         row = f"(SELECT {', '.join([system, *values])}) {table}"
         if start == "t.p" or not any(one.generated for one in used):
             return row
-        computed = (f"({one.generated})::{one.base} AS " * bool(one.generated) + quoted(one.name) for one in used)
+        computed = (f"({one.generated})::{one.rounding} AS " * bool(one.generated) + quoted(one.name) for one in used)
         return f"(SELECT tableoid, {', '.join(computed)} FROM {row}) {table}"
 
     def _writing(self, target: Target, used: list[Attribute], parts: list[str], condition: str = "true") -> str:
@@ -181,7 +183,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
             if one not in target.fields.values() and one.has_default and not one.generated and not one.constant:
                 continue  # only Postgres knows what a returning row gets
             if one.is_required:
-                tests.append((used, f"num_nulls({name}) = 0", f"the NOT NULL of column {one.name}"))
+                tests.append((used, f"pg_catalog.num_nulls({name}) = 0", f"the NOT NULL of column {one.name}"))
             tests += ((used, f"(SELECT {sql} FROM (SELECT {name} AS value) v)", f"constraint {of}") for of, sql in one.checks)
         for used, test, what in tests:
             if rows := self._writing(target, used, [f"({test})"]):
@@ -223,7 +225,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
             few = f"(SELECT count(*) FROM {wanted} w) <= {_PAIRS_MAX}"
             yield f"{twice} FROM {wanted} w JOIN {wanted} p ON {clash} AND p.n <> w.n WHERE {few}"
         else:
-            has_values = "true" if unique.nulls_clash else f"num_nulls({', '.join(keys)}) = 0"
+            has_values = "true" if unique.nulls_clash else f"pg_catalog.num_nulls({', '.join(keys)}) = 0"
             counted = f"SELECT n, count(*) OVER (PARTITION BY {', '.join(keys)}) FROM {wanted} w WHERE {has_values}"
             yield f"{twice} FROM ({counted}) w WHERE count > 1"
 
@@ -249,7 +251,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         keys = [f"k{at}" for at in range(len(key.operators))]
 
         def joined(parents: list[str], children: list[str], operators: tuple[str, ...] = key.operators) -> str:
-            return all_of(" ".join(parts) for parts in zip(parents, operators, children, strict=True))
+            return all_of(" ".join(parts) for parts in zip(parents, key.collations, operators, children, strict=True))
 
         def of(alias: str, names: list[str] = keys) -> list[str]:
             return [f"{alias}.{name}" for name in names]
@@ -287,7 +289,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
                 f"    LEFT JOIN {lookup(key.parent, joined(parents, of('c')))} p ON true"
                 + f"\n    LEFT JOIN ({coming}) s ON {joined(of('s'), of('c'))}" * bool(coming)
                 + f"\n    LEFT JOIN ({going}) g ON (g.oid, g.tid) = (p.oid, p.tid)" * bool(going)
-                + f"\n    WHERE num_nulls({', '.join(of('c'))}) = 0 AND {any_of(doubts)}"
+                + f"\n    WHERE pg_catalog.num_nulls({', '.join(of('c'))}) = 0 AND {any_of(doubts)}"
             )
 
     def _of_moves(self) -> Iterator[str]:

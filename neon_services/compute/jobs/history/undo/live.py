@@ -17,7 +17,7 @@ from neon_services.compute.jobs.history.undo.conflicts import CHANGED, Decision,
 from neon_services.compute.jobs.history.undo.images import PREPARING, Images
 from neon_services.compute.jobs.history.undo.outcome import Outcome, count_changes, summary
 from neon_services.compute.jobs.history.undo.plan import Fields, Plan
-from neon_services.compute.jobs.history.undo.step import PLAN, SEARCH_PATH, SETTINGS, Step, creation, storing
+from neon_services.compute.jobs.history.undo.step import PLAN, SEARCH_PATH, SETTINGS, Step, creation, storing, switches_of
 from neon_services.compute.jobs.history.undo.target import Target
 from neon_services.compute.sessions import Session, column
 from neon_services.protocols.row_history import LIVE_PORT, Order, Report
@@ -28,9 +28,9 @@ _SESSION = SETTINGS | {
     "idle_session_timeout": "0",
     "transaction_timeout": "0",
     "client_connection_check_interval": "1s",  # a job that is cancelled leaves no statement running
-    "timezone": "UTC",
     "bytea_output": "hex",
 }
+_UNCONVERTED = "SET client_encoding = SQL_ASCII"  # not every character survives a conversion
 _CHUNK_BYTES = 1 << 18
 _SORTED_PAGES_MAX = 1000  # in a larger table, a sorted list of conflicts is not worth the time
 _FIRST_BATCH_ROWS, _BATCH_S, _PATIENCE_S = 500, 0.25, 60.0
@@ -57,7 +57,7 @@ async def connect(directory: Path, order: Order, stack: AsyncExitStack) -> Past:
     except psycopg.OperationalError as error:
         raise Objection(f"role {order.role} cannot log in: {str(error).rpartition('FATAL:')[2].strip()}") from None
     stack.push_async_callback(session.close)
-    settings = "SELECT pg_catalog.set_config(name, %s, false) FROM pg_catalog.pg_settings WHERE name = %s"
+    settings = "SELECT pg_catalog.set_config(name, %s, false) FROM pg_catalog.pg_settings WHERE lower(name) = %s"
     await session.cursor().executemany(settings, [(value, name) for name, value in _SESSION.items()])
     await session.execute("BEGIN; SET LOCAL search_path = pg_catalog, pg_temp")
     (database,) = await column(session, "SELECT oid FROM pg_database WHERE datname = current_database()")
@@ -86,7 +86,7 @@ class Live:
     async def add(self, target: Target, fields: Fields, run: int, found: AsyncIterator[Images]) -> None:
         if target.runs == 1:
             await self._run(f"CREATE TEMP TABLE {target.images} ({image_columns(target)})")
-        await self._run(f"SET client_encoding = {self._encoding}")
+        await self._run(_UNCONVERTED)
         copying: asyncio.Task[None] | None = None
         try:
             async for images in found:  # the next pages are searched while these rows are copied
@@ -105,12 +105,12 @@ class Live:
             "-Xqw",
             "--set=ON_ERROR_STOP=1",
             "--dbname",
-            f"{source.login} client_encoding={self._encoding}",
+            f"{source.login} client_encoding=UTF8",
             "--file=-",
         ]
         psql = await asyncio.create_subprocess_exec(self._psql, *arguments, stdin=PIPE, stdout=PIPE, stderr=PIPE, env={})
         assert psql.stdin is not None and psql.stdout is not None and psql.stderr is not None
-        psql.stdin.write(f"{PREPARING} \\g /dev/null\nCOPY ({query}) TO STDOUT (FORMAT binary)".encode())
+        psql.stdin.write(f"{PREPARING} \\g /dev/null\n{_UNCONVERTED} \\; COPY ({query}) TO STDOUT (FORMAT binary)".encode())
         psql.stdin.close()
         async with self._session.cursor().copy(f"COPY {table} FROM STDIN (FORMAT binary)".encode()) as copy:
             while chunk := await psql.stdout.read(_CHUNK_BYTES):
@@ -180,6 +180,9 @@ class Live:
         total, seen = sum(one.counts.total for one in targets), 0
         for span in _spans([one for one in targets if one not in whole]):
             size, start, moved_at = _FIRST_BATCH_ROWS, span.start, time.monotonic()
+            # The wait for a table's lock does not shrink with the batch.
+            locks_table = switches_of(span.target, fire_triggers=self._plan.order.fire_triggers)
+            least = _FIRST_BATCH_ROWS if locks_table else 1
             while start < span.end:
                 self._progress(f"undoing in batches: {seen:,} of {total:,} rows")
                 began, batch = time.monotonic(), _Span(span.target, start, min(span.end, start + size))
@@ -188,11 +191,11 @@ class Live:
                 except psycopg.Error as error:
                     if error.sqlstate not in _CONTENTION or time.monotonic() > moved_at + _PATIENCE_S:
                         raise
-                    size = max(1, size // 2)
+                    size = max(least, size // 2)
                     await asyncio.sleep(_BATCH_S)  # the writers that have queued behind this attempt get their turn
                     continue
                 seen, start, moved_at = seen + batch.end - start, batch.end, time.monotonic()
-                size = max(_FIRST_BATCH_ROWS // 10, int(size * min(2.0, _BATCH_S / (moved_at - began))))
+                size = max(least, _FIRST_BATCH_ROWS // 10, int(size * min(2.0, _BATCH_S / (moved_at - began))))
         waiting = await column(self._session, f"SELECT DISTINCT t FROM undo_skipped WHERE {_MAY_PASS}")
         rest = {t: f"(SELECT * FROM undo_{t} WHERE n IN ({_WAITING.format(t)}))" for t in waiting}
         rest |= {one.number: one.changes for one in whole}
@@ -236,7 +239,8 @@ def _spans(targets: list[Target]) -> Iterator[_Span]:
 def _explained(error: psycopg.Error, undone: int) -> str:
     diag = error.diag
     if error.sqlstate is None or diag.severity_nonlocalized != "ERROR":
-        return f"the connection to the endpoint has ended, maybe after a commit ({str(error).strip()}): run the undo again"
+        reason = diag.message_primary or str(error).partition("\n")[0]
+        return f"the connection to the endpoint has ended, maybe after a commit: run the undo again ({reason})"
     hint = "End the transactions that hold locks on these tables." if error.sqlstate == "55P03" else diag.message_hint
     text = " ".join(filter(None, [f"{diag.message_primary}.".removeprefix("nothing was undone: "), diag.message_detail, hint]))
     state = f"{undone:,} rows are undone, and a second run goes on with the rest" if undone else "nothing was undone"

@@ -16,6 +16,7 @@ Rows = list[tuple[str | None, ...]]
 #: Runs a query that can use the targets' changes.
 Ask = Callable[[str], Awaitable[Rows]]
 
+_INTEGERS = ("smallint", "integer", "bigint")
 _LISTED_BYTES = 8 << 20
 _SUMMARY = """
 SELECT t, action, reason, to_json(clashes), count(*), json_agg(n) FILTER (WHERE rank <= {limit})
@@ -34,7 +35,7 @@ async def count_changes(plan: Plan, ask: Ask) -> None:
     plan.notes += plan.sequences.notes()
     for target in (one for one in plan.targets if one.counts.deleted and not one.is_dropped):
         tables = f"ARRAY[{', '.join(map(literal, (target.table.label, *target.table.ancestors)))}]"
-        for one in (one for one in target.key_fields if one.has_default and one.base in ("smallint", "integer", "bigint")):
+        for one in (one for one in target.fields.values() if one.has_default and not one.constant and one.base in _INTEGERS):
             last = f"(SELECT max(o{one.number}) FROM {target.changes})"
             for (label,) in await ask(OF_COLUMN.format(last=last, tables=tables, name=literal(one.name))):
                 if label not in plan.sequences.restarted:

@@ -1,10 +1,12 @@
 """Decides which tables an undo has, and notes what it leaves out."""
 
+from collections.abc import Iterator
+
 from msgspec.structs import replace
 
 from neon_services.compute.jobs.history.difference import Difference
 from neon_services.compute.jobs.history.past import Objection, Past, Table
-from neon_services.compute.jobs.history.undo.catalog import Attribute, Rules, attributes_of, rules_of
+from neon_services.compute.jobs.history.undo.catalog import NAMING_TYPES, Attribute, Rules, attributes_of, rules_of
 from neon_services.compute.jobs.history.undo.sequences import Sequences
 from neon_services.compute.jobs.history.undo.step import switches_of
 from neon_services.compute.jobs.history.undo.target import Target
@@ -41,6 +43,19 @@ def _refuse_ddl(difference: Difference, *, has_ddl: bool) -> Table:
     return old
 
 
+def _losses(one: Attribute, *, is_live: bool) -> Iterator[str]:
+    """What may keep its values from returning exactly."""
+    is_text = not (is_live and one.has_binary_form)
+    if "xml" in one.parts and one.base not in ("xml", "xml[]"):
+        yield "has XML inside another type, which loses its declaration"
+    if "tsquery" in one.parts and one.base != "tsquery" and is_text:
+        yield "has a tsquery inside another type, which can lose brackets"
+    if is_text and not one.carrier.startswith("oid") and not set(one.parts).isdisjoint(NAMING_TYPES):
+        yield "has names of objects inside another type, which the search path resolves again"
+    if not one.has_binary_form and one.parts and set(one.parts).isdisjoint(("aclitem", "int2vector", "oidvector")):
+        yield "has a type without a binary form, so it returns as its text, which can round"
+
+
 class Plan:
     def __init__(self, present: Past, order: Order) -> None:
         self.present, self.order = present, order
@@ -57,6 +72,10 @@ class Plan:
         now = next((one for one in self.present.tables if (one.oid == new.oid if new else one.label == old.label)), None)
         if now is None and new is not None:
             raise LeftOut("it has been dropped since")
+        if now is None and await exists(self.present.admin, "WHERE to_regclass(%s) IS NOT NULL", old.label):
+            raise LeftOut("a partitioned table or a view has its name now: rename that first")
+        if now is not None and await self.present.read(f"SELECT 1 WHERE row_security_active({now.oid}::oid)"):
+            raise LeftOut("it has row security now: name a role that this does not apply to")
         attributes = await attributes_of(self.present, now) if now else await self._bare(difference.before.past, old)
         numbers = {one.number if new else one.name: one.number for one in (now or old).columns}
         by_number = {one.number: one for one in attributes}
@@ -84,6 +103,8 @@ class Plan:
         self._choose_columns(target)
         if lost := [one.name for one in then.columns if one.name not in fields]:
             self.notes.append(f"{target.table.label} has no column for the values of {', '.join(lost)}, so those do not return")
+        if now is not None and set(then.ancestors) - set(now.ancestors) and not now.ancestors:
+            self.notes.append(f"{now.label} has been detached since, so its rows do not show in {then.ancestors[0]}")
         if new is not None and new.file != target.table.file:
             warning = "the undo does not repeat a conversion by ALTER COLUMN ... USING"
             self.notes.append(f"{target.table.label} has been rewritten or truncated since: {warning}")
@@ -95,9 +116,13 @@ class Plan:
     async def _bare(self, past: Past, table: Table) -> list[Attribute]:
         """The columns with which a dropped table returns. Their types and collations may have been dropped with it."""
         found, admin = [], self.present.admin
-        for one in await attributes_of(past, table):
-            if await exists(admin, "WHERE to_regtype(%s) IS NULL", one.type):
-                self.notes.append(f"column {one.name} of {table.label} returns as text, because type {one.type} is gone")
+        for one, own in zip(await attributes_of(past, table), table.columns, strict=True):
+            alone = replace(table, columns=(own,))
+            why = altered(await user_types(past, alone), await user_types(self.present, alone))
+            if not await exists(admin, "WHERE to_regtype(%s)::oid = %s::oid", one.type, str(own.type_oid)):
+                why = f"type {one.type} is gone, or is another one now"
+            if why:
+                self.notes.append(f"column {one.name} of {table.label} returns as text, because {why}")
                 one = replace(one, type="text", base="text", modifier=-1, parts=(), has_binary_form=False)
             found.append(replace(one, generated=None, is_identity=False, collation=""))
         return found
@@ -133,6 +158,7 @@ class Plan:
             admin = self.present.admin
             self.notes.append(f"{label} returns with its rows only: no keys, defaults, indexes, policies or grants")
             self.notes += (f"{label} was a partition: attach it to {parent}" for parent in target.table.ancestors[:1])
+            self.notes += (f"{label} inherited from {parent}: let it inherit again" for parent in target.table.parents[:1])
             target.lacks_schema = not await exists(admin, "FROM pg_namespace WHERE nspname = %s", target.table.schema)
         else:
             (target.pages,) = await column(self.present.admin, "SELECT pg_relation_size(%s::oid) / 8192", str(target.table.oid))
@@ -157,9 +183,4 @@ class Plan:
             if target.counts.deleted and len(target.attributes) > len(target.fields):
                 self.notes.append(f"{label} has newer columns, in which a row that returns gets the default")
             for one in target.fields.values() if target.counts.deleted else target.updated:
-                if "xml" in one.parts and one.base not in ("xml", "xml[]"):
-                    self.notes.append(f"column {one.name} of {label} has XML inside another type, which loses its declaration")
-                if "tsquery" in one.parts and one.base != "tsquery" and not (self.order.live and one.has_binary_form):
-                    self.notes.append(
-                        f"column {one.name} of {label} has a tsquery inside another type, which can lose brackets"
-                    )
+                self.notes += (f"column {one.name} of {label} {loss}" for loss in _losses(one, is_live=bool(self.order.live)))

@@ -20,6 +20,7 @@ SETTINGS = {
     "client_encoding": "UTF8",
     "standard_conforming_strings": "on",
     "array_nulls": "on",
+    "quote_all_identifiers": "off",
     "xmloption": "content",
     "datestyle": "ISO",
     "intervalstyle": "postgres",
@@ -39,7 +40,7 @@ SETTINGS = {
 SEARCH_PATH = "pg_catalog.concat_ws(', ', 'pg_catalog, pg_temp', nullif(pg_catalog.current_setting('search_path'), ''))"
 PLAN = "undo_plan (t int, n bigint, tid tid, action text, reason text, clashes text[])"
 _ROW_LOCKS_MAX = 10_000  # more would likely deadlock with the application, so the table is locked instead
-_WAITS_MS, _ATTEMPTS_BY_ROWS, _BATCH_WAIT_MS = (250, 250, 500, 500, 1000, 2000, 4000, 10_000), 3, 200
+_WAITS_MS, _ATTEMPTS_BY_ROWS, _BATCH_WAIT_MS = (250, 250, 500, 500, 1000, 2000, 4000, 10_000), 3, 400
 _COUNTS = """(SELECT jsonb_object_agg(relid, ARRAY[n_tup_ins, n_tup_upd + n_tup_del]) FROM pg_stat_xact_user_tables
       WHERE schemaname !~ '^pg_temp' AND n_tup_ins + n_tup_upd + n_tup_del > 0)"""
 _WRITTEN = f"""(SELECT key::oid AS relid, (value ->> 0)::bigint - coalesce((counts -> key ->> 0)::bigint, 0) AS added,
@@ -84,7 +85,7 @@ FOR attempt IN 1..cardinality(waits) LOOP BEGIN
 EXCEPTION WHEN lock_not_available OR deadlock_detected OR serialization_failure
     OR unique_violation OR exclusion_violation OR foreign_key_violation THEN
   -- The application can take a value or delete a parent until the table is locked.
-  IF attempt = cardinality(waits) OR attempt > {by_rows} AND SQLSTATE NOT IN ('55P03', '40P01') THEN RAISE; END IF;
+  IF attempt = pg_catalog.cardinality(waits) OR attempt > {by_rows} AND SQLSTATE NOT IN ('55P03', '40P01') THEN RAISE; END IF;
 END; END LOOP;
 END"""
 
@@ -151,7 +152,11 @@ class Step:
     def _locks_table(self, target: Target) -> bool:
         if switches_of(target, fire_triggers=self.fire_triggers) or (target.key is None and target.counts.inserted):
             return True
-        return not self.is_batch and target.counts.inserted + target.counts.updated > _ROW_LOCKS_MAX
+        whole = (one for one in self.decision.targets if self.decision.sources[one.number] == one.changes)
+        return (
+            target.counts.inserted + target.counts.updated > 0
+            and sum(one.counts.inserted + one.counts.updated for one in whole) > _ROW_LOCKS_MAX
+        )
 
     def _pin(self, target: Target) -> Iterator[str]:
         """After a change of a type, casts would silently round, truncate or mislabel values."""

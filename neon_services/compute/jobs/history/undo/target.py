@@ -28,7 +28,7 @@ def same(one: Attribute, left: str, right: str, *, is_stored: bool = False) -> s
     if one.carrier in ("text", "character varying"):
         return f'({left} COLLATE "C" IS NOT DISTINCT FROM {right})'
     texts = f" OR ROW({left})::text = ROW({right})::text" * is_stored
-    return f"(record_image_eq(ROW({left}), ROW({right})){texts})"
+    return f"(pg_catalog.record_image_eq(ROW({left}), ROW({right})){texts})"
 
 
 def any_of(conditions: Iterable[str]) -> str:
