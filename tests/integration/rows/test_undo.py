@@ -202,7 +202,8 @@ _ODD = {
     ),
     "two collations in a foreign key": (
         'create table p (k text collate "C" primary key); create table t (k text collate "POSIX");'
-        "alter table t add foreign key (k) references p on delete cascade; insert into p values ('a'); insert into t values ('a')",
+        "alter table t add foreign key (k) references p on delete cascade;"
+        "insert into p values ('a'); insert into t values ('a')",
         "delete from p",
         {},
     ),
