@@ -105,7 +105,7 @@ def of_others(path: str, variable: str, user: str) -> Fault | None:
     """The run would give the directory to ``user`` alone, and so lock out whoever has files in it."""
     place = Path(path)
     owners = {entry.pw_uid for entry in pwd.getpwall() if entry.pw_name == user}
-    if os.path.isdir(place) and place.stat().st_uid not in owners and any(one.name != "lost+found" for one in place.iterdir()):
+    if place.is_dir() and place.stat().st_uid not in owners and any(one.name != "lost+found" for one in place.iterdir()):
         return f"{path} has files, and does not belong to the user {user}", f"name a new directory in it as {variable}"
     return None
 
