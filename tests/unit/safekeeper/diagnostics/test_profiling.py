@@ -3,9 +3,9 @@
 import asyncio
 import gzip
 import hashlib
+import os
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 import tracemalloc
@@ -172,7 +172,7 @@ async def test_the_event_loop_is_seen_where_it_works() -> None:
         file.flush()
 
     async def serve() -> None:
-        with tempfile.TemporaryFile() as file:
+        with open(os.devnull, "wb") as file:
             while time.thread_time_ns() - before < 2e9:  # in CPU time, so that a busy host takes as many samples
                 check()
                 write(file)
