@@ -97,7 +97,9 @@ def deploy(cluster: Cluster, pebble: Pebble) -> None:
         with pebble.server_ca.open("rb") as content:
             cluster.lab("exec", host, "--", "sh", "-c", f"cat > {_SERVER_CA}", stdin=content)
     cluster.play_once("site.yml", "--check", "--tags", "endpoint_certificate")
-    said = cluster.play_once("site.yml", fails_with="No service or certificate was changed: lego got no certificate")
+    said = cluster.play_once("site.yml", fails_with="No service or certificate was changed")
+    if "lego got no certificate" not in said:
+        raise Failed("the refused run does not name the cause")
     if "a-mistyped-token" in said or any("No such file" not in on(cluster, host, "ls /opt/neon") for host in _HOSTS):
         raise Failed("the refused run has shown the credential, or has gone on")
     cluster.variables["endpoint_certificate_acme_environment"] = right

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.manual import example_files
+from tests.manual import documented, example_files
 from tests.stories.cluster import Cluster, Failed, say
 from tests.stories.drivers import Clientele, Drivers, drivers
 from tests.stories.endpoint import primary_with_standby
@@ -188,7 +188,7 @@ def keep_floating_address(cluster: Cluster, clients: Drivers) -> None:
 
 def moves_to(cluster: Cluster, host: str) -> int:
     """Since it has booted."""
-    return cluster.lab("exec", host, "--", "journalctl", "--boot", "--unit", "floating_address").count(" took ")
+    return cluster.lab("exec", host, "--", *documented("journalctl --unit floating_address").split(), "--boot").count(" took ")
 
 
 def reboot(cluster: Cluster) -> None:

@@ -191,7 +191,8 @@ async def use_history(call, project):
     for kind in ("transaction", "undo"):
         await call(f"POST {history}/{kind}", {"transaction_id": job["result"]["transactions"][0]["id"]})
     await call(f"POST {history}/diff")
-    await call(f"GET {history}/jobs/{job['id']}")
+    for method in ("GET", "DELETE"):
+        await call(f"{method} {history}/jobs/{job['id']}")
 
 
 def finished_job(path, body):
