@@ -102,7 +102,7 @@ def _discover(issuer: str, trusted: ssl.SSLContext) -> Fault | None:
 
 
 def of_others(path: str, variable: str, user: str) -> Fault | None:
-    """The run would give the directory to ``user`` alone, and so lock out whoever has files in it."""
+    """The run would give the directory to ``user`` alone, and so lock out the users who have files in it."""
     place = Path(path)
     owners = {entry.pw_uid for entry in pwd.getpwall() if entry.pw_name == user}
     if place.is_dir() and place.stat().st_uid not in owners and any(one.name != "lost+found" for one in place.iterdir()):

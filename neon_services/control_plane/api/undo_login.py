@@ -37,12 +37,10 @@ class UndoLogin:
             raise Refused(
                 412, f"the password of role {self.role} is not stored: pass it as password, or to neon-admin as PGPASSWORD"
             )
+        if CALLER not in self.request:
+            return stored or self.given_password or ""
         try:
-            return (
-                reveal(self.request, branch_id, self.role, role, seal)
-                if CALLER in self.request
-                else stored or self.given_password or ""
-            )
+            return reveal(self.request, branch_id, self.role, role, seal)
         except Refused:
             if self.given_password:
                 return self.given_password

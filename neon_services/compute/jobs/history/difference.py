@@ -18,12 +18,13 @@ from neon_services.protocols.row_history import ChangedTable, Row, RowChange
 ROWS_MAX = 5_000_000  #: that are compared of one table
 _BLOCKS_AT_ONCE, _ROWS_AT_ONCE = 2000, 500
 _DIGEST = np.dtype([("block", ">u4"), ("item", ">u2"), ("row", "S12"), ("key", "S12")])
-_DIGESTS = """
-SELECT encode(string_agg(digest, ''), 'hex') FROM unnest($1::bigint[], $2::bigint[]) run(first, next), LATERAL (
-  SELECT tidsend(t.ctid) || substr(sha256(textsend(ROW({row})::text)), 1, 12)
-    || substr(sha256(textsend(ROW({key})::text)), 1, 12)
+_ROW_DIGEST = """tidsend(t.ctid) || substr(sha256(textsend(ROW({row})::text)), 1, 12)
+    || substr(sha256(textsend(ROW({key})::text)), 1, 12)"""
+_SCAN = """
+SELECT encode(string_agg(value, ''), 'hex') FROM unnest($1::bigint[], $2::bigint[]) run(first, next), LATERAL (
+  SELECT {value}
   FROM ONLY {table} t WHERE t.ctid >= format('(%s,0)', run.first)::tid AND t.ctid < format('(%s,0)', run.next)::tid OFFSET 0
-) found(digest)
+) found(value)
 """
 
 
@@ -34,12 +35,6 @@ class TooLarge(Objection):
 def array(values: list[object]) -> str:
     """Of numbers or TIDs."""
     return "{" + ",".join(f'"{value}"' for value in values) + "}"
-
-
-def block_ranges(blocks: np.ndarray) -> tuple[str, str]:
-    """Of sorted blocks: an array with the first of each range, and one with the block after its last."""
-    gaps = np.diff(blocks) > 1
-    return array(blocks[np.r_[True, gaps]].tolist()), array((blocks[np.r_[gaps, True]] + 1).tolist())
 
 
 @dataclass(slots=True)
@@ -53,6 +48,15 @@ class Side:
         query = "SELECT pg_relation_size(%s::oid) / 8192"
         return int((await column(self.past.admin, query, str(self.table.oid)))[0]) if self.table else 0
 
+    async def scan(self, value: str, blocks: np.ndarray) -> bytes:
+        """Join the bytes that the SQL ``value`` gives for each row ``t`` in these sorted blocks."""
+        if self.table is None or not len(blocks):
+            return b""
+        gaps = np.diff(blocks) > 1
+        runs = blocks[np.r_[True, gaps]].tolist(), (blocks[np.r_[gaps, True]] + 1).tolist()
+        ((found,),) = await self.past.read(_SCAN.format(value=value, table=self.table.label), *map(array, runs))
+        return bytes.fromhex(found or "")
+
     async def digests(
         self, blocks: np.ndarray | None, names: list[str], key: list[str], count: Callable[[int], None]
     ) -> np.ndarray:
@@ -61,11 +65,11 @@ class Side:
         size = await self.size()
         blocks = np.arange(size) if blocks is None else blocks[blocks < size].astype(np.int64)
         row, of_key = (", ".join(self.columns.get(name, "NULL::text") for name in some) for some in (names, key))
-        query, found = _DIGESTS.format(row=row, key=of_key, table=self.table.label), bytearray()
+        digest, found = _ROW_DIGEST.format(row=row, key=of_key), bytearray()
         await self.past.read("SELECT set_config('enable_seqscan', 'off', false)")  # or each run could scan the table
         for at in range(0, len(blocks), _BLOCKS_AT_ONCE):
             some = blocks[at : at + _BLOCKS_AT_ONCE]
-            found += bytes.fromhex((await self.past.read(query, *block_ranges(some)))[0][0] or "")
+            found += await self.scan(digest, some)
             count(len(some))
             if len(found) > ROWS_MAX * _DIGEST.itemsize:
                 raise TooLarge(f"that would take more than {ROWS_MAX:,} of its rows")

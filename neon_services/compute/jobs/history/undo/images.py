@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from neon_services.compute.jobs.history.difference import Difference, Side, block_ranges
+from neon_services.compute.jobs.history.difference import Difference, Side
 from neon_services.compute.jobs.history.undo.catalog import Attribute
 from neon_services.compute.jobs.history.undo.step import SEARCH_PATH
 
@@ -14,12 +14,6 @@ from neon_services.compute.jobs.history.undo.step import SEARCH_PATH
 PREPARING = f"SELECT pg_catalog.set_config('search_path', {SEARCH_PATH}, false), set_config('enable_seqscan', 'off', false)"
 _BLOCKS_AT_ONCE = 1000  # the compute's cache keeps them from the search until their rows are read
 _VERSION = np.dtype([("block", ">u4"), ("item", ">u2"), ("xmin", ">u4")])
-_VERSIONS = """
-SELECT encode(string_agg(version, ''), 'hex') FROM unnest($1::bigint[], $2::bigint[]) run(first, next), LATERAL (
-  SELECT tidsend(t.ctid) || xidsend(t.xmin)
-  FROM ONLY {} t WHERE t.ctid >= format('(%s,0)', run.first)::tid AND t.ctid < format('(%s,0)', run.next)::tid OFFSET 0
-) found(version)
-"""
 _TID = b'"(0000000000,00000)",'
 
 
@@ -44,10 +38,7 @@ class Images:
 
 
 async def _versions(side: Side, blocks: np.ndarray) -> np.ndarray:
-    if side.table is None or not len(blocks):
-        return np.zeros(0, _VERSION)
-    ((found,),) = await side.past.read(_VERSIONS.format(side.table.label), *block_ranges(blocks))
-    return np.frombuffer(bytes.fromhex(found or ""), _VERSION)
+    return np.frombuffer(await side.scan("tidsend(t.ctid) || xidsend(t.xmin)", blocks), _VERSION)
 
 
 async def images_of(difference: Difference, progress: Callable[[str], None]) -> AsyncIterator[Images]:

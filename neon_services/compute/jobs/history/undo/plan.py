@@ -103,7 +103,7 @@ class Plan:
         self._choose_columns(target)
         if lost := [one.name for one in then.columns if one.name not in fields]:
             self.notes.append(f"{target.table.label} has no column for the values of {', '.join(lost)}, so those do not return")
-        if now is not None and set(then.ancestors) - set(now.ancestors) and not now.ancestors:
+        if now is not None and then.ancestors and not now.ancestors:
             self.notes.append(f"{now.label} has been detached since, so its rows do not show in {then.ancestors[0]}")
         if new is not None and new.file != target.table.file:
             warning = "the undo does not repeat a conversion by ALTER COLUMN ... USING"
