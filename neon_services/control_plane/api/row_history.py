@@ -4,6 +4,7 @@ Invariant: rows are read as a role that the caller could get a login for, on bra
 """
 
 import re
+import secrets
 import time
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any
@@ -15,7 +16,7 @@ from neon_services.control_plane.api.authorization import CALLER, require_use
 from neon_services.control_plane.api.branches import BranchHandlers, PastLsn, PastTime
 from neon_services.control_plane.api.middleware import read_body, read_time
 from neon_services.control_plane.api.services import Services
-from neon_services.control_plane.api.undo_login import UndoLogin
+from neon_services.control_plane.api.undo_login import MARK_BYTES, UndoLogin, discard_trial
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import check_quota
 from neon_services.control_plane.nodes.history_jobs import HistoryJobs
@@ -136,12 +137,21 @@ class RowHistoryHandlers:
 
         It waits up to two seconds for the end. A result stays for ten minutes.
         """
-        return await history_jobs(self._services, request).status(request.match_info["job"])
+        return await self._status(request, "GET")
 
     @route(role="developer", returns=Status)
     async def cancel(self, request: web.Request) -> dict[str, Any]:
         """Cancel the caller's history job. What an undo has committed stays."""
-        return await history_jobs(self._services, request).status(request.match_info["job"], "DELETE")
+        return await self._status(request, "DELETE")
+
+    async def _status(self, request: web.Request, method: str) -> dict[str, Any]:
+        jobs = history_jobs(self._services, request)
+        return await self._tidy(jobs, await jobs.status(request.match_info["job"], method))
+
+    async def _tidy(self, jobs: HistoryJobs, status: dict[str, Any]) -> dict[str, Any]:
+        if status["state"] == "failed":
+            await discard_trial(self._services, jobs.project_id, jobs.branch_id, status["id"])
+        return status
 
     @route(role="developer", body=PeriodBody, returns=Status, errors=[423, 501])
     async def transactions(self, request: web.Request) -> dict[str, Any]:
@@ -195,11 +205,15 @@ class RowHistoryHandlers:
         await self._complete(request, jobs, body, order)
         if not (body.apply or body.trial):
             return await jobs.start(order)
-        login = UndoLogin(self._services, request, order.role, body.password)
-        branch_id = await login.trial_branch(self._branches, jobs.branch_id) if body.trial else jobs.branch_id
-        order.live, host = await login.to(branch_id)
-        order.live.in_batches = body.in_batches
-        return await jobs.start(order, only_on=host)
+        login, mark = UndoLogin(self._services, request, order.role, body.password), secrets.token_hex(MARK_BYTES)
+        branch_id = await login.trial_branch(self._branches, jobs.branch_id, mark) if body.trial else jobs.branch_id
+        try:
+            order.live, host = await login.to(branch_id)
+            order.live.in_batches = body.in_batches
+            return await self._tidy(jobs, await jobs.start(order, host, mark))
+        except (Refused, NodeError):
+            await discard_trial(self._services, jobs.project_id, jobs.branch_id, mark)
+            raise
 
     async def _of_transactions(self, jobs: HistoryJobs, ids: list[str]) -> Order:
         project = jobs.state.project(jobs.project_id)

@@ -1,6 +1,5 @@
 """The login with which a job applies an undo. It has a real password, so the caller gains no right that a client lacks."""
 
-import secrets
 import time
 from dataclasses import dataclass
 
@@ -12,11 +11,27 @@ from neon_services.control_plane.api.catalog import reveal
 from neon_services.control_plane.api.endpoints import EndpointWish
 from neon_services.control_plane.api.middleware import format_time
 from neon_services.control_plane.api.services import Services
-from neon_services.control_plane.state.model import Refused
+from neon_services.control_plane.state.model import Branch, Refused, State
 from neon_services.control_plane.state.passwords import known_password
 from neon_services.protocols.row_history import Live
 
 _TRIAL_LIFE_S = 86400
+MARK_BYTES = 4  # the name of a trial's branch and the ID of its job end with the same mark
+
+
+async def discard_trial(services: Services, project_id: str, parent_id: str, job_id: str) -> None:
+    """Let the branch of a trial that has failed expire now. Any other job has no such branch."""
+
+    def is_trial(branch: Branch) -> bool:
+        has_mark = branch.name.startswith("undo-") and branch.name.endswith(f"-{job_id[-2 * MARK_BYTES :]}")
+        return has_mark and branch.parent == parent_id and branch.expires_at > time.time()
+
+    def expire(state: State) -> None:
+        for branch in filter(is_trial, state.project(project_id).branches.values()):
+            branch.expires_at = time.time()
+
+    if any(map(is_trial, services.log.state.project(project_id).branches.values())):
+        await services.change(project_id, "discard the branch of a failed undo", expire)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,13 +61,13 @@ class UndoLogin:
                 return self.given_password
             raise
 
-    async def trial_branch(self, branches: BranchHandlers, parent_id: str) -> str:
+    async def trial_branch(self, branches: BranchHandlers, parent_id: str, mark: str) -> str:
         """A new child, whose endpoint is like the parent's. Raises Refused."""
         await self._password(parent_id)  # a refusal leaves no branch behind
         project, wish = self.services.log.state.project(self._project_id), EndpointWish()
         if primary := project.endpoints.get(project.primary_of(parent_id) or ""):
             wish.autoscaling_limit_max_cu = primary.compute_units
-        name = f"undo-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{secrets.token_hex(2)}"
+        name = f"undo-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{mark}"
         body = NewBranchBody(BranchWish(name, parent_id, expires_at=format_time(time.time() + _TRIAL_LIFE_S)), [wish])
         creator = self.request[CALLER].name if CALLER in self.request else ""
         return (await branches.create_branch(self._project_id, body, creator=creator))[0]

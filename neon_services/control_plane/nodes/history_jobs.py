@@ -73,8 +73,8 @@ class HistoryJobs:
         sides = [[stretch for stretch in side if stretch.start < stretch.end] for side in sides]
         return sides[0] + sides[1], fork if all(sides) else None
 
-    async def start(self, order: Order, only_on: str = "") -> dict[str, Any]:
-        """The job's status. ``only_on`` is a compute host. Raises Refused, NodeError."""
+    async def start(self, order: Order, only_on: str = "", mark: str = "") -> dict[str, Any]:
+        """The job's status. ``only_on`` is a compute host, and the job's ID ends with ``mark``. Raises Refused, NodeError."""
         project = self.state.project(self.project_id)
         like = Endpoint(self.branch_id, "", 0, 0, read_only=True)
         if primary := project.endpoints.get(project.primary_of(self.branch_id) or ""):
@@ -90,7 +90,7 @@ class HistoryJobs:
         hosts = sorted(usable_compute_hosts(self.state, majors.pop()), key=lambda name: _tag(name + self.project_id))
         for host in [only_on] if only_on else hosts:
             try:
-                return await self._ask(host, "POST", f"{JOB_PREFIX}{_tag(host)}{secrets.token_hex(6)}", body)
+                return await self._ask(host, "POST", f"{JOB_PREFIX}{_tag(host)}{secrets.token_hex(6)}{mark}", body)
             except NodeError as error:
                 if error.status in (400, 423):
                     raise Refused(error.status, error.reason) from error

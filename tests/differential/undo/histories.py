@@ -154,7 +154,7 @@ class Round:
         first, *others = (one["id"] for one in listed if one["xid"] in self._xids)
         body = MODES[mode] | {"transaction_id": first, "database_name": self._database, "skip_conflicts": True, "limit": 1000}
         body |= {"transaction_ids": others} if others else {}
-        for name, value in ODD_SETTINGS.items():
+        for name, value in (ODD_SETTINGS | choose.choice([{}, {"search_path": "public"}])).items():
             self._ours.execute(f"alter database {self._database} set {name} = '{value}'")
         before = self._state()
         # The file lists its conflicts before it runs, so there the writes must not make new ones.

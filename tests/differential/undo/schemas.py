@@ -11,6 +11,18 @@ create function stamp() returns trigger language plpgsql as 'begin new.stamp := 
 create table ddl_log (tag text);
 create function log_ddl() returns event_trigger language plpgsql as 'begin insert into public.ddl_log values (tg_tag); end';
 """
+#: Postgres prefers these to its own polymorphic functions, wherever they are in the search path.
+TYPES += "".join(
+    f"create function {signature} returns int language plpgsql as $$begin raise 'a call of the user''s function'; end$$;"
+    for signature in (
+        "cardinality(int[])",
+        "unnest(text[])",
+        "to_json(text[])",
+        "num_nulls(int)",
+        "hashtextextended(text, int)",
+    )
+)
+TYPES += "create collation loose (provider = icu, locale = 'und-u-ks-level2', deterministic = false);"
 #: For each type, SQL that gives different values for different numbers.
 VALUES = {
     "int": "{}",
@@ -19,6 +31,7 @@ VALUES = {
     "float8": "{} / 3.0::float8",
     "money": "({} / 100.0)::money",
     "text": "E'it''s \\\\ \\n ä $undo$ %s ' || {}",
+    "text collate loose": "translate(({})::bit(24)::text, '01', 'aA')",
     "char(12)": "{} || ' '",
     "bytea": "int4send({})",
     "json": """('{{ "n":  ' || {} || '}}')::json""",
@@ -73,6 +86,7 @@ class Generator:
         parts += ["twice bigint generated always as (2 * id + coalesce(parent, 0)) stored"] * (
             kind == "plain" and choose.random() < 0.2
         )
+        parts += (f"filler{at} uuid default md5('{at}')::uuid" for at in range(choose.choice([0, 0, 0, 50])))
         parents = [one.name for one in self.tables if one.kind == "plain"] + [name] * (kind == "plain")
         if parents and not any("twice" in part for part in parts) and choose.random() < 0.8:
             table.parent, action = choose.choice(parents), choose.choice(_ACTIONS)
@@ -80,9 +94,11 @@ class Generator:
         for column, one in table.columns.items():
             if kind == "plain" and one in _SORTABLE and choose.random() < 0.4:
                 parts.append(f"unique ({column}) {choose.choice(['', '', 'deferrable'])}")
+            if kind == "plain" and "loose" in one:
+                table.ddl.append(f'create unique index on {name} ({column} collate "C")')
             if kind == "plain" and one == "int4range":
                 parts.append(f"exclude using gist ({column} with &&)")
-        table.ddl.append(f"create table {name} ({', '.join(parts)})" + " partition by list (part)" * (kind == "partitioned"))
+        table.ddl.insert(0, f"create table {name} ({', '.join(parts)})" + " partition by list (part)" * (kind == "partitioned"))
         if kind == "partitioned":
             table.ddl += (f"create table {name}_{part} partition of {name} for values in ({part})" for part in (0, 1))
         table.ddl.append(table.insert(f"generate_series(1, {ROWS})", "g", "nullif(g / 3, 0)"))

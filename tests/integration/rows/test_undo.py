@@ -1,5 +1,8 @@
 """Undos of a busy table, by columns, of several transactions, and applied by the job."""
 
+import re
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from neon_services.local.services import http
@@ -94,6 +97,38 @@ def test_a_script_in_autocommit_is_one_undo(shop, by_ids):
     report = undo(shop, listed) if by_ids else undo(shop, [], **period)
     assert (len(listed), report["undo"][0]["undone"]) == (500, 500) and shop.sql(_WRONG) == []
     assert shop.sql("select sum(logins), (select count(*) from other) from users") == [(3000, 500)]
+
+
+def test_other_writes_on_the_same_pages_do_not_split_a_script(shop):
+    since = position(shop)
+    count = "update users set logins = 1 where id = {}"
+    shop.sql(*(text for n in range(1, 41) for text in (f"{_OOPS} where id = {n}", count.format(100 - n))))
+    listed = sorted(ask(shop, "transactions", since=since)["transactions"], key=lambda one: one["xid"])
+    (shown,) = undo(shop, listed[::2], "file")["tables"]  # rows are shown only if two computes of the past have sufficed
+    assert shown["updated"] == 40 and shop.sql(_WRONG) == [] and shop.sql("select sum(logins) from users") == [(40,)]
+
+
+def test_the_undo_yields_before_the_application_finds_a_deadlock(new_project):
+    (project := new_project()).sql("create table a as select 1 as n; create table b as select 1 as n")
+    mistake = commit(project, "update a set n = 2; update b set n = 2")
+    waited = "select 1 from pg_locks where not granted and mode = 'ExclusiveLock' and waitstart < now() - interval '1.2 s'"
+    with project.connect() as application, ThreadPoolExecutor() as pool:
+        application.execute("begin; insert into b values (5)")
+        undoing = pool.submit(undo, project, [mistake])
+        wait_until(lambda: project.sql(waited), "a wait that has outlasted the undo's own search for deadlocks", 120)
+        application.execute("insert into a values (5); commit")
+        assert undoing.result()["conflict_count"] == 0
+    assert project.sql("select array(select n from a order by n), array(select n from b order by n)") == [([1, 5], [1, 5])]
+
+
+def test_a_batch_that_takes_too_long_is_split(new_project):
+    (project := new_project()).sql("""
+        create table t (id int primary key, n int); insert into t select g, 0 from generate_series(1, 520) g;
+        create function slow() returns trigger language plpgsql as 'begin perform pg_sleep(0.1); return new; end'""")
+    mistake = commit(project, "update t set n = 1")
+    project.sql("create trigger slow before update on t for each row when (new.id > 500) execute function slow()")
+    assert undo(project, [mistake], "batches", fire_triggers=True)["undo"][0]["undone"] == 520
+    assert project.sql("select count(*) > 2 from (select distinct xmin::text from t where id > 500) batches") == [(True,)]
 
 
 def test_batches_wait_for_a_locked_row_and_go_on_after_a_cancellation(shop):
@@ -207,6 +242,18 @@ _ODD = {
         "delete from p",
         {},
     ),
+    "a key that stays equal": (
+        "create table t (k numeric primary key); create table c (k numeric references t);"
+        "insert into t values (1.0); insert into c values (1)",
+        "update t set k = 1.000",
+        {},
+    ),
+    "a check in the database's time zone": (
+        "alter database neondb set timezone = 'Asia/Tokyo'; set timezone = 'Asia/Tokyo';"
+        "create table t (at timestamptz check (extract(hour from at) = 9)); insert into t values ('2020-01-01 09:00')",
+        "delete from t",
+        {},
+    ),
     "checks of the whole row and of a rounded column": (
         "create table t (x numeric, g numeric(5, 0) generated always as (x) stored check (g >= 1)); insert into t values (0.6);"
         "create function ok(t) returns bool return true; alter table t add check (ok(t))",
@@ -225,6 +272,49 @@ def test_unusual_tables_return(new_project, case):
     for way in ("file", "apply"):
         undo(project, [commit(project, statements)], way, **options)
         assert project.sql(rows) == before
+
+
+@pytest.mark.parametrize(
+    ("columns", "kind", "key"), [(1597, "bool", "primary key"), (300, "interval", "primary key"), (900, "int", "")]
+)
+def test_the_widest_tables_return(new_project, columns, kind, key):
+    project, names = new_project(), [f"v{at}" for at in range(columns)]
+    fields = ", ".join(f"{name} {kind} not null default '0'" for name in names)
+    project.sql(f"create table t (id int {key}, {fields}); insert into t select generate_series(1, 3)")
+    before = project.sql(rows := "select t::text from t order by 1")
+    values = ", ".join(f"{name} = '1'" for name in names)
+    for way in ("file", "apply"):
+        mistake = commit(project, f"update t set {values} where id = 1; delete from t where id = 2; insert into t values (4)")
+        project.sql("update t set id = 5 where id = 4", "insert into t values (2, '1')")
+        assert undo(project, [mistake], way)["conflicts"][0]["row"] != {"before": None, "after": None}
+        project.sql("update t set id = 4 where id = 5", "delete from t where id = 2")
+        assert undo(project, [mistake], way, skip_conflicts=True)["conflict_count"] == 0 and project.sql(rows) == before
+
+
+def test_the_file_calls_no_function_that_a_user_could_overload(shop):
+    shop.sql("create table t (id serial primary key, u int unique references users, j json check (u > 0))")
+    first = commit(shop, f"insert into t (u) values (1), (2); {_OOPS} where id = 1")
+    shop.sql("update users set logins = 1 where id = 1")
+    second = commit(shop, "truncate t restart identity; insert into t (u) values (3); update users set plan = '' where id = 1")
+    sql = ask(shop, "undo", transaction_ids=[first["id"], second["id"]], skip_conflicts=True)["sql"]
+    called = ",".join(set(re.findall(r"(?<![.\w])([a-z_]+)\(", sql)))
+    # Postgres's own function wins only if it has the exact types of the arguments.
+    polymorphic = """select distinct proname::text from pg_proc where pronamespace = 'pg_catalog'::regnamespace
+        and proname = any ('{%s}') and proargtypes::regtype[]::text ~ 'any'"""
+    of_exact_types = {"count", "max", "min"}
+    assert {name for (name,) in shop.sql(polymorphic % called)} <= of_exact_types
+
+
+def test_children_that_are_not_named_get_a_note(shop):
+    shop.sql("create table orders (id int primary key references users on delete cascade); insert into orders values (1)")
+    report = undo(shop, [commit(shop, "delete from users where id = 1")], tables=["users"])
+    assert report["notes"] == ["public.orders refers to public.users and has changed too: name it, to undo that as well"]
+
+
+def test_a_sequence_that_was_set_and_never_used_returns(shop):
+    shop.sql("create table t (id serial); insert into t values (1); alter sequence t_id_seq restart with 500")
+    undo(shop, [commit(shop, "truncate t restart identity")])
+    assert shop.sql("insert into t values (default) returning id") == [(500,)]
 
 
 def test_a_newer_type_or_policy_gives_no_wrong_result(shop):
@@ -254,6 +344,8 @@ def test_an_applied_undo_needs_the_password_and_the_rights_of_its_role(shop):
     assert shop.refused("POST", path, body | {"trial": True})[0] == 412 and len(shop.branches()) == 1
     assert "password authentication failed" in ask(shop, "undo", **body, apply=True, password="a guess")
     assert "permission denied" in ask(shop, "undo", **body, apply=True, password="a long and own password")
+    assert "permission denied" in ask(shop, "undo", **body, trial=True, password="a long and own password")
+    wait_until(lambda: len(shop.branches()) == 1, "the deletion of the failed trial's branch", 120)
     for wrong in ({"since": position(shop)}, {"apply": True, "trial": True}, {"in_batches": True}):
         assert shop.refused("POST", path, body | wrong)[0] == 422
     for open_period in ({"since": position(shop), "until": position(shop)}, {"since": position(shop), "tables": ["users"]}):

@@ -4,6 +4,7 @@ Invariant: a write counts at the commit of its top transaction, and only if that
 """
 
 from collections.abc import AsyncIterator
+from typing import Literal
 
 import numpy as np
 
@@ -24,10 +25,14 @@ COUNTS = ("inserted", "updated", "deleted")
 DROPPED, PARTIAL = 2**32 - 1, 2**32 - 2
 _COMMIT = [("xid", "<u4"), ("lsn", "<u8"), ("end_lsn", "<u8"), ("time_us", "<i8")]
 _SUMS = (*COUNTS, "rekeyed")  # the last are the updates that may have changed a key
-WRITE = np.dtype([*_COMMIT, ("file", "<u4"), ("block", "<u4"), *((name, "<i8") for name in _SUMS)])
+#: ``slots`` has a bit for each line pointer of the page, of which there are at most 291.
+WRITE = np.dtype([*_COMMIT, ("file", "<u4"), ("block", "<u4"), *((name, "<i8") for name in _SUMS), ("slots", "<u8", 5)])
+#: How finely the writes are told apart.
+Detail = Literal["files", "blocks", "slots"]
 
 _OPERATION, _INSERT, _DELETE, _UPDATE, _HOT_UPDATE, _MULTI_INSERT = 0x70, 0x00, 0x10, 0x20, 0x40, 0x50
 _TUPLES_AT, _OLD_INFOBITS_AT, _KEYS_UPDATED = 2, 6, 0x10
+_INSERTED_SLOT_AT, _OLD_SLOT_AT, _NEW_SLOT_AT = 0, 4, 12
 
 
 def summed(writes: np.ndarray, *keys: str) -> np.ndarray:
@@ -39,27 +44,41 @@ def summed(writes: np.ndarray, *keys: str) -> np.ndarray:
     sums = writes[starts]
     for name in _SUMS:
         sums[name] = np.add.reduceat(writes[name], starts)
+    if writes["slots"].any():
+        sums["slots"] = np.bitwise_or.reduceat(writes["slots"], starts)
     return sums
 
 
 def _marks(marks: list[tuple[int, int, int]]) -> np.ndarray:
-    return np.array([(xid, 0, 0, 0, file, mark, 0, 0, 0, 0) for xid, file, mark in marks], WRITE)
+    return np.array([(xid, 0, 0, 0, file, mark, 0, 0, 0, 0, 0) for xid, file, mark in marks], WRITE)
 
 
-def _heap_writes(batch: WalBatch, database: int, *, with_blocks: bool) -> np.ndarray:
+def _heap_writes(batch: WalBatch, database: int, detail: Detail) -> np.ndarray:
     refs = batch.refs[(batch.refs["db"] == database) & (batch.refs["fork"] == 0) & np.isin(batch.refs["rmid"], (HEAP, HEAP2))]
     operation = batch.records["info"][refs["rec"]] & _OPERATION
     is_multi = (refs["rmid"] == HEAP2) & (operation == _MULTI_INSERT)
     wanted = is_multi | ((refs["rmid"] == HEAP) & np.isin(operation, (_INSERT, _DELETE, _UPDATE, _HOT_UPDATE)))
     refs, operation, is_multi = refs[wanted], operation[wanted], is_multi[wanted]
     writes, records = np.zeros(len(refs), WRITE), batch.records[refs["rec"]]
-    writes["xid"], writes["file"], writes["block"] = records["xid"], refs["rel"], refs["blk"] * with_blocks
+    writes["xid"], writes["file"], writes["block"] = records["xid"], refs["rel"], refs["blk"] * (detail != "files")
     writes["inserted"], writes["deleted"] = operation == _INSERT, operation == _DELETE
     writes["updated"] = np.isin(operation, (_UPDATE, _HOT_UPDATE)) & (refs["block_id"] == 0)
     blob, main = np.frombuffer(batch.blob, np.uint8), records["blob_off"].astype(np.int64) + 8 + records["main_off"]
-    writes["inserted"][is_multi] = blob[main[is_multi, None] + _TUPLES_AT + np.arange(2)].view("<u2").ravel()
+
+    def numbers(chosen: np.ndarray, at: int) -> np.ndarray:
+        return blob[main[chosen, None] + at + np.arange(2)].view("<u2").ravel()
+
+    writes["inserted"][is_multi] = numbers(is_multi, _TUPLES_AT)
     is_update = writes["updated"] > 0
     writes["rekeyed"][is_update] = blob[main[is_update] + _OLD_INFOBITS_AT] & _KEYS_UPDATED > 0
+    if detail == "slots":
+        # An update has a second reference, the last of its record, if the old version lies on another page.
+        is_last = np.r_[refs["rec"][1:] != refs["rec"][:-1], True][: len(refs)]
+        has_old = is_last & np.isin(operation, (_DELETE, _UPDATE, _HOT_UPDATE))
+        for chosen, at in ((operation == _INSERT, _INSERTED_SLOT_AT), (has_old, _OLD_SLOT_AT), (is_update, _NEW_SLOT_AT)):
+            slots = numbers(chosen, at).astype(np.uint64)
+            writes["slots"][np.flatnonzero(chosen), slots // 64] |= np.uint64(1) << slots % 64
+        writes["slots"][is_multi] = 2**64 - 1
     return summed(writes, "xid", "file", "block")
 
 
@@ -84,7 +103,7 @@ def ends_in(batch: WalBatch, database: int, major: int) -> tuple[np.ndarray, np.
 
 
 async def committed(
-    wal: WalReader, database: int, start: int, end: int, xid: int | None = None, *, with_blocks: bool
+    wal: WalReader, database: int, start: int, end: int, xid: int | None = None, *, detail: Detail
 ) -> AsyncIterator[np.ndarray]:
     """The writes of transactions whose commits end after ``start``, up to ``end``; each whole in one array. Raises NoWal."""
     horizon, waiting = await wal.rewind(start, xid), list[tuple[np.ndarray, np.ndarray]]()
@@ -96,7 +115,7 @@ async def committed(
         tops = ends["xid"][ends["xid"] == xids]
         partial = tops if first_xid is None else tops[(tops - np.uint32(first_xid)).view(np.int32) < 0]
         marks = _marks([(top, 0, PARTIAL) for top in partial.tolist()])
-        new = np.concatenate([_heap_writes(batch, database, with_blocks=with_blocks), dropped, marks])
+        new = np.concatenate([_heap_writes(batch, database, detail), dropped, marks])
         waiting.append((np.unique(new["xid"]), new))
         ended = [new[:0]]
         for at, (open_xids, writes) in enumerate(waiting):

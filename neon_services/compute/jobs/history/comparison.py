@@ -1,6 +1,6 @@
 """Which tables differ between two moments, and what else has changed."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
@@ -40,6 +40,7 @@ class Pages:
     def __init__(self) -> None:
         self.are_known = True
         self.updated, self.deleted, self.rekeyed = Counter[int](), Counter[int](), Counter[int]()  #: rows, by file
+        self.foreign: dict[int, list[int]] = defaultdict(list)  #: by file, for ``Difference.foreign``
         self._found = [np.zeros(0, np.uint64)]
 
     def add(self, writes: np.ndarray) -> None:
@@ -106,6 +107,7 @@ def candidates(
             if pages.are_known:
                 difference.blocks, difference.most_rekeyed = pages.of(table), pages.rekeyed[table.file]
                 difference.most_updated, difference.most_deleted = pages.updated[table.file], pages.deleted[table.file]
+                difference.foreign = np.array(pages.foreign[table.file], np.int64)
         if any(table and not table.is_logged for table in (old, new)):
             unlogged.append(table.label)
         elif difference.blocks is None or len(difference.blocks):

@@ -106,6 +106,7 @@ class Difference:
         self.is_measured = False
         self.has_one_file = False  #: with the same columns, so a row changes only with its page
         self.blocks: np.ndarray | None = None  #: those that can differ, if that is known
+        self.foreign = np.zeros(0, np.int64)  #: the row versions to ignore, each as block << 16 | item
         renamed = {one.number: one.name for one in after.table.columns if one.number in common} if after.table else {}
         keys = []
         for side in (before, after):
@@ -123,6 +124,12 @@ class Difference:
     def count(self) -> int:
         return self.result.inserted + self.result.updated + self.result.deleted
 
+    def own(self, versions: np.ndarray) -> np.ndarray:
+        """Leave out the row versions that other transactions have written."""
+        if not len(self.foreign):
+            return versions
+        return versions[~np.isin(versions["block"].astype(np.int64) << 16 | versions["item"], self.foreign)]
+
     async def compare(self, progress: Callable[[str], None]) -> None:
         """Raises TooLarge, psycopg.Error."""
         self.is_measured = True
@@ -138,6 +145,7 @@ class Difference:
             raise old
         if isinstance(new, BaseException):
             raise new
+        old, new = self.own(old), self.own(new)
         old, new = _without(old, new), _without(new, old)
         _, was, became = np.intersect1d(old["key"], new["key"] if result.key else new["key"][:0], return_indices=True)
         order, none = np.argsort(was), old[:0]

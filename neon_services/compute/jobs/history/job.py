@@ -84,7 +84,7 @@ class _Job:
 
         (last,) = await self._open(order.after)
         listing = Listing(order, await files_of(last), files_at)
-        commits = committed(self._wal(stretch.timeline), last.database, stretch.start, stretch.end, with_blocks=False)
+        commits = committed(self._wal(stretch.timeline), last.database, stretch.start, stretch.end, detail="files")
         return Report(await listing.largest(commits), notes=order.notes + listing.notes)
 
     async def _commit(self, xid: int, lsn: int) -> Stretch:
@@ -119,7 +119,7 @@ class _Job:
                 f"more than {WAL_MAX_BYTES >> 30} GB of WAL lie between these transactions: undo the later ones first"
             )
         oldest = min((xid for xid, _ in commits), key=lambda xid: (xid - commits[0][0] + 2**31) % 2**32)
-        writes = committed(self._wal(last.timeline), present.database, period.start, last.end, oldest, with_blocks=True)
+        writes = committed(self._wal(last.timeline), present.database, period.start, last.end, oldest, detail="slots")
         columns_file = next(one.file for one in present.tables if one.label == "pg_catalog.pg_attribute")
         runs = await runs_of(writes, set(commits), columns_file)
         if missing := set(commits).difference(*(run.commits for run in runs)):
@@ -175,9 +175,7 @@ class _Job:
         pages.are_known = sum(stretch.end - stretch.start for stretch in stretches) <= WAL_MAX_BYTES
         try:
             for one in stretches if pages.are_known else ():
-                async for writes in committed(
-                    self._wal(one.timeline), past.database, one.start, one.end, xid, with_blocks=True
-                ):
+                async for writes in committed(self._wal(one.timeline), past.database, one.start, one.end, xid, detail="blocks"):
                     pages.add(writes)
         except NoWal as error:
             log.info("comparing whole tables: %s", error)

@@ -34,7 +34,6 @@ _READING = {
     "datestyle": "ISO",
     "intervalstyle": "postgres",
     "extra_float_digits": "3",
-    "timezone": "UTC",
     "bytea_output": "hex",
     "lc_monetary": "C",
 }
@@ -162,6 +161,7 @@ class Past:
                 reason = str(error).rpartition("FATAL:")[2].strip()
                 raise Objection(f"role {order.role} could not log in at that moment ({reason}): name another role") from None
             await stack.enter_async_context(reader)
+            await reader.execute("SET timezone = 'UTC'")  # not an option of the login, so that RESET gives the role's own
         return cls(admin, reader, found[0], await tables_of(admin), login)
 
     async def read(self, query: str, *parameters: str) -> list[tuple[str | None, ...]]:

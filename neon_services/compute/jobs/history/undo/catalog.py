@@ -39,7 +39,7 @@ SELECT json_build_object('number', attnum, 'name', attname, 'type', format_type(
   'checks', array(SELECT json_build_array(conname, pg_get_expr(conbin, 0))
     FROM levels JOIN pg_constraint ON contypid = levels.oid WHERE number = attnum AND contype = 'c'),
   'generated', CASE WHEN attgenerated <> '' THEN pg_get_expr(adbin, adrelid) END,
-  'constant', CASE WHEN adbin::text !~ 'FUNCEXPR' THEN pg_get_expr(adbin, adrelid) END,
+  'constant', CASE WHEN attgenerated = '' AND adbin::text !~ 'FUNCEXPR' THEN pg_get_expr(adbin, 0) END,
   'has_default', atthasdef OR attidentity <> '' OR (SELECT typdefault IS NOT NULL FROM pg_type WHERE oid = atttypid),
   'is_identity', attidentity = 'a')
 FROM own LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum) ORDER BY attnum

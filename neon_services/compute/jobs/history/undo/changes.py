@@ -18,7 +18,7 @@ def changes_of(target: Target, *, in_order: bool = True) -> str:
     wanted = "had AND has" if target.only_updates else "(had OR has)"
     order = f"ORDER BY had DESC, {key}" * in_order
     return (
-        f"SELECT row_number() OVER ({order}) AS n, * FROM ({rows}) u\n"
+        f"SELECT row_number() OVER ({order}) AS n, * FROM ({rows} OFFSET 0) u\n"
         f"  WHERE {wanted} AND (had <> has OR is_broken OR true = ANY (d))"
     )
 
@@ -33,16 +33,17 @@ def _flags(target: Target, had: str, has: str, old: str, mistaken: str) -> str:
 
 def _paired(target: Target) -> str:
     had, has = "(o.run IS NOT NULL)", "(m.run IS NOT NULL)"
-    values = (
-        f"o.c{n} AS o{n}, " + (f"coalesce(m.c{n}, o.c{n})" if one in target.key_fields else f"m.c{n}") + f" AS m{n}"
-        for one in target.fields.values()
-        for n in [one.number]
-    )
+    values = [f"coalesce(m.c{one.number}, o.c{one.number}) AS m{one.number}" for one in target.key_fields]
+    if target.is_packed:
+        values.append("o.o, m.m")
+    else:
+        values += (f"o.c{one.number} AS o{one.number}" for one in target.fields.values())
+        values += (f"m.c{one.number} AS m{one.number}" for one in target.fields.values() if one not in target.key_fields)
     return (
         f"SELECT coalesce(o.run, m.run) AS run, {had} AS had, {has} AS has, false AS is_broken,\n"
         f"    {_flags(target, had, has, 'o.c', 'm.c')} AS d,\n    {', '.join(values)}\n"
-        f"  FROM (SELECT * FROM {target.images} WHERE side = 'before') o"
-        f" FULL JOIN (SELECT * FROM {target.images} WHERE side = 'after') m\n"
+        f"  FROM (SELECT *, o FROM {target.images} o WHERE side = 'before') o"
+        f" FULL JOIN (SELECT *, m FROM {target.images} m WHERE side = 'after') m\n"
         f"    ON o.run = m.run AND {target.has_key('o.c', 'm.c')}"
     )
 
@@ -77,8 +78,8 @@ def _composed(target: Target) -> str:
         for at, one in fields
     )
     joined = (
-        "SELECT i, first_value(had) OVER whole AS had, last_value(has) OVER whole AS has,\n"
-        f"    i > 1 AND (lag(has) OVER whole <> had OR had AND {breaks}) AS breaks,\n    {ends}\n"
+        "SELECT i, pg_catalog.first_value(had) OVER whole AS had, pg_catalog.last_value(has) OVER whole AS has,\n"
+        f"    i > 1 AND (pg_catalog.lag(has) OVER whole <> had OR had AND {breaks}) AS breaks,\n    {ends}\n"
         f"  FROM ({marked}) u WINDOW {whole}"
     )
     values = "".join(f", o{one.number}, m{one.number}" for _, one in fields)
@@ -89,16 +90,15 @@ def _composed(target: Target) -> str:
 
 
 def _without_key(target: Target) -> str:
-    """The difference of two multisets. An update is a deleted and an inserted row."""
+    """The difference of two multisets. An update is a deleted and an inserted row, and ``o`` and ``m`` are the same."""
     numbers = [one.number for one in target.fields.values()]
-    values = "".join(
-        f", CASE side WHEN 'before' THEN c{n} END AS o{n}, CASE side WHEN 'after' THEN c{n} END AS m{n}" for n in numbers
-    )
+    values = ", whole AS o, whole AS m" if target.is_packed else "".join(f", c{n} AS o{n}, c{n} AS m{n}" for n in numbers)
     return (
         "SELECT row_number() OVER (ORDER BY side DESC) AS n, side = 'before' AS had, side = 'after' AS has,\n"
         f"    false AS is_broken, pg_catalog.array_fill(true, ARRAY[{len(numbers)}]) AS d{values}\n"
         "  FROM (SELECT *, row_number() OVER own > count(*) OVER (PARTITION BY image) - count(*) OVER own AS is_left\n"
-        f"    FROM (SELECT *, {target.text('c')} AS image FROM {target.images}) u WINDOW own AS (PARTITION BY image, side)) u\n"
+        f"    FROM (SELECT *, whole, {target.text('c')} AS image FROM {target.images} whole) u\n"
+        "    WINDOW own AS (PARTITION BY image, side)) u\n"
         "  WHERE is_left"
     )
 

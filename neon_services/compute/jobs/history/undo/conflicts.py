@@ -42,7 +42,8 @@ class Decision:
         self.targets, self.sources = [one for one in targets if one.number in sources], sources
         self.is_referred: set[int] = set()  #: targets in which rows lose a value that a foreign key refers to
         self._moving = families_with_moves(targets)
-        self._used: dict[int, set[Attribute]] = defaultdict(set)
+        #: By target, the columns whose wanted values are used, and those whose present ones are.
+        self._wanted_used, self._present_used = defaultdict[int, set[Attribute]](set), defaultdict[int, set[Attribute]](set)
         self._groups = itertools.count(-1, -1)  # a group of changes is needed like a change of a target with this number
         keys = list(dict.fromkeys(key for one in self.targets for key in one.rules.foreign_keys))
         #: Then the action of a foreign key cannot meet the rows that return. Otherwise children must leave their parents first.
@@ -92,7 +93,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         may_have_moved = has_moves or target.key is None or bool(target.table.ancestors)
 
         def is_still(one: Attribute, image: str) -> str:
-            return same(one, f"t.p{one.number}::{one.carrier}", f"u.{image}{one.number}", is_stored=True)
+            return same(one, f"t.p{one.number}::{one.carrier}", target.value(f"u.{image}", one), is_stored=True)
 
         def counts(one: Attribute) -> str:  # rows that have moved may be paired wrongly, so they must be unchanged as a whole
             return "true" if has_moves else target.restores(one)
@@ -105,8 +106,9 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         newer = [one for one in target.attributes if one not in target.fields.values() and not one.generated]
         has_newer = any_of(f"pg_catalog.num_nonnulls(t.p{one.number}) > 0" for one in newer)
         is_identity = target.touches([one for one in target.attributes if one.is_identity]) or "false"
-        used = [one for one in target.attributes if one in self._used[target.number]]
-        values = "".join(f", t.p{one.number}, {self._wanted(target, one)} AS w{one.number}" for one in used)
+        wanted, present = self._wanted_used[target.number], self._present_used[target.number]
+        values = "".join(f", {self._wanted(target, one)} AS w{one.number}" for one in target.attributes if one in wanted)
+        values += "".join(f", t.p{one.number}" for one in target.attributes if one in present)
         return f"""SELECT *, CASE WHEN is_broken THEN {literal(_BETWEEN)}
       WHEN NOT has THEN CASE WHEN tid IS NULL THEN NULL WHEN is_back THEN '' ELSE 'another row has its key now' END
       WHEN tid IS NULL THEN CASE WHEN had OR {may_have_moved} THEN '{CHANGED}' ELSE '' END
@@ -121,33 +123,29 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
 
     def _beside_present(self, target: Target) -> str:
         source, present = self.sources[target.number], target.present
-        if target.is_dropped or not (target.key or target.counts.inserted):
-            nothing = "".join(f", NULL::{one.base} AS p{one.number}" for one in target.attributes)
-            return f"{source} u, (SELECT NULL::tid AS tid{nothing}) t"
-        if target.key is None:
+        if target.key is None and target.counts.inserted and not target.is_dropped:
             rank = "row_number() OVER (PARTITION BY image) AS rank"
-            images = f"SELECT *, CASE WHEN has THEN {target.text('m')} END AS image FROM {source} u"
+            images = f"SELECT *, CASE WHEN has THEN {target.text('u.m')} END AS image FROM {source} u"
             return (
                 f"(SELECT *, {rank} FROM ({images}) u) u LEFT JOIN (SELECT *, {rank}\n"
                 f"        FROM (SELECT *, {target.text('p')} AS image FROM {present} t) t"
                 f" WHERE image IN (SELECT image FROM ({images}) u)) t USING (image, rank)"
             )
-        if source == target.changes and target.counts.total > target.pages * _ROWS_FOR_A_SCAN:
+        if target.key and source == target.changes and target.counts.total > target.pages * _ROWS_FOR_A_SCAN:
             return f"{source} u LEFT JOIN {present} t ON {target.has_key('t.p', 'u.m')}"
-        return (
-            f"{source} u LEFT JOIN LATERAL (SELECT * FROM {present} t WHERE {target.has_key('t.p', 'u.m')} OFFSET 0) t ON true"
-        )
+        return target.looked_up(source)
 
     @staticmethod
     def _wanted(target: Target, one: Attribute) -> str:
         """A generated column is computed later, from the others."""
         if one not in target.fields.values():
             return f"CASE WHEN u.has THEN t.p{one.number} ELSE ({one.constant or 'NULL'})::{one.base} END"
-        return f"CASE WHEN {target.restores(one)} OR NOT u.has THEN u.o{one.number}::{one.base} ELSE t.p{one.number} END"
+        old = f"{target.value('u.o', one)}::{one.base}"
+        return f"CASE WHEN {target.restores(one)} OR NOT u.has THEN {old} ELSE t.p{one.number} END"
 
     def _named(self, target: Target, used: list[Attribute], start: str) -> str:
         """A row in which the table's own expressions can be evaluated. ``start`` is ``u.w`` or ``t.p``."""
-        self._used[target.number].update(used)
+        self._wanted_used[target.number].update(used)
         table, system = quoted(target.table.name), f"{literal(target.table.label)}::regclass::oid AS tableoid"
         values = (f"{start}{one.number}{one.collation} AS {quoted(one.name)}" for one in used)
         row = f"(SELECT {', '.join([system, *values])}) {table}"
@@ -167,28 +165,31 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
             f" WHERE u.had AND (NOT u.has OR {touches or 'false'})"
         )
 
-    def _leaving(self, target: Target, used: list[Attribute]) -> str:
+    @staticmethod
+    def _leaving(target: Target, used: list[Attribute]) -> str:
         """The due changes that take a row's present values of these columns away. Empty if there are none."""
         if not (touches := target.touches(used)) and not target.counts.inserted:
             return ""
-        self._used[target.number].update(used)
         return f"FROM found_{target.number} u WHERE {_DUE} AND u.has AND (NOT u.had OR {touches or 'false'})"
 
     def _of_table(self, target: Target) -> Iterator[str]:
         if target.is_dropped:
             return
-        tests = [(target.using(one.numbers), one.expression, f"constraint {one.name}") for one in target.rules.checks]
-        for one in target.attributes:
-            name, used = quoted(one.name), target.using([one.number])
-            if one not in target.fields.values() and one.has_default and not one.generated and not one.constant:
-                continue  # only Postgres knows what a returning row gets
-            if one.is_required:
-                tests.append((used, f"pg_catalog.num_nulls({name}) = 0", f"the NOT NULL of column {one.name}"))
-            tests += ((used, f"(SELECT {sql} FROM (SELECT {name} AS value) v)", f"constraint {of}") for of, sql in one.checks)
-        for used, test, what in tests:
-            if rows := self._writing(target, used, [f"({test})"]):
-                why = literal(f"its old values would violate {what}")
-                yield f"SELECT {target.number}, u.n, {_NOBODY}, {why}, false {rows} AND {_DUE} AND NOT k.k0"
+        # Only Postgres knows what a returning row gets in a newer column with a computed default.
+        fields = set(target.fields.values())
+        known = [one for one in target.attributes if one in fields or one.generated or one.constant or not one.has_default]
+        checks = [(one.numbers, {f"constraint {one.name}": one.expression}) for one in target.rules.checks]
+        for one in known:
+            value = f"(SELECT {quoted(one.name)} AS value) v"
+            checks += (([one.number], {f"constraint {name}": f"(SELECT {sql} FROM {value})"}) for name, sql in one.checks)
+        written = set(known if target.counts.deleted else target.updated)
+        if required := [one for one in known if one.is_required and (one in written or one.generated)]:
+            tests = {f"the NOT NULL of column {one.name}": f"pg_catalog.num_nulls({quoted(one.name)}) = 0" for one in required}
+            checks.append(([one.number for one in required], tests))
+        for numbers, tests in checks:
+            cases = (f"WHEN NOT ({sql}) THEN {literal(f'its old values would violate {what}')}" for what, sql in tests.items())
+            if rows := self._writing(target, target.using(numbers), [f"CASE {' '.join(cases)} END"]):
+                yield f"SELECT {target.number}, u.n, {_NOBODY}, k.k0, false {rows} AND {_DUE} AND k.k0 IS NOT NULL"
         for publication in target.rules.publications:
             why = literal(f"publication {publication.name} needs a REPLICA IDENTITY of the table: set one first")
             is_refused = f"u.has AND CASE WHEN u.had THEN {publication.on_update} ELSE {publication.on_delete} END"
@@ -237,6 +238,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         found = []
         for target in (one for one in self.targets if one.at(end)):
             if rows := self._leaving(target, self._columns(target, end)):
+                self._present_used[target.number].update(target.at(end))
                 keys = "".join(f", u.p{one.number} AS k{at}" for at, one in enumerate(target.at(end)))
                 oid = f"{literal(target.table.label)}::regclass::oid"
                 found.append(f"SELECT {target.number} AS t, u.n, u.had, {oid} AS oid, u.tid{keys} {rows}")
@@ -268,14 +270,20 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         )
         if going:
             self.is_referred.update(one.number for one in self.targets if one.at(key.parent))
+            # A key such as 1.0 or a citext can change and stay equal.
+            stays = f"(s.t, s.n) = (p.t, p.n) AND {joined(of('p'), of('s'), key.parent_operators)}"
+            leaves = f"(SELECT * FROM ({going}) p WHERE NOT EXISTS (SELECT FROM ({coming}) s WHERE {stays}))"
+            rows = leaves if coming and not key.acts_on_update else f"({going})"
             yield (
                 f"SELECT p.t, p.n, {'f.t, f.n' if following else _NOBODY}, {literal(REFERRED.format(key.child.label))}, false\n"
-                f"    FROM ({going}) p CROSS JOIN {lookup(key.child, joined(of('p'), children))} c"
+                f"    FROM {rows} p CROSS JOIN {lookup(key.child, joined(of('p'), children))} c"
                 + f"\n    LEFT JOIN ({following}) f ON (f.oid, f.tid) = (c.oid, c.tid)"
                 * bool(following)
             )
         if going and coming and wanting:
-            why = literal(f"another of these rows gets its value, and the foreign key of {key.child.label} would act on that")
+            why = literal(
+                f"one of these rows gets a key that equals its own, and the foreign key of {key.child.label} would act on that"
+            )
             yield (
                 f"SELECT p.t, p.n, {_NOBODY}, {why}, false FROM ({going}) p\n"
                 f"    JOIN ({coming}) s ON {joined(of('p'), of('s'), key.parent_operators)}\n"
@@ -305,7 +313,8 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         origins = [one for one in self.targets if one.counts.deleted]
 
         def digest(target: Target, image: str, names: tuple[str, ...]) -> str:
-            return f"hashtextextended(ROW({', '.join(f'{image}{target.fields[name].number}' for name in names)})::text, 0)"
+            values = ", ".join(target.value(f"u.{image}", target.fields[name]) for name in names)
+            return f"pg_catalog.hashtextextended(ROW({values})::text, 0)"
 
         for target in (one for one in self.targets if one.counts.inserted):
             inserted = f"FROM {self.sources[target.number]} u WHERE NOT had"

@@ -52,7 +52,7 @@ async def images_of(difference: Difference, progress: Callable[[str], None]) -> 
         old, new = await asyncio.gather(*(_versions(s, some[some < n]) for s, n in zip(sides.values(), sizes, strict=True)))
         if difference.has_one_file:
             whole = [one.view(f"S{_VERSION.itemsize}") for one in (old, new)]
-            old, new = old[~np.isin(whole[0], whole[1])], new[~np.isin(whole[1], whole[0])]
+            old, new = difference.own(old[~np.isin(*whole)]), difference.own(new[~np.isin(*reversed(whole))])
         for (name, side), versions in zip(sides.items(), (old, new), strict=True):
             if len(versions):
                 yield Images(name, side, versions)

@@ -33,7 +33,8 @@ _SESSION = SETTINGS | {
 _UNCONVERTED = "SET client_encoding = SQL_ASCII"  # not every character survives a conversion
 _CHUNK_BYTES = 1 << 18
 _SORTED_PAGES_MAX = 1000  # in a larger table, a sorted list of conflicts is not worth the time
-_FIRST_BATCH_ROWS, _BATCH_S, _PATIENCE_S = 500, 0.25, 60.0
+_FIRST_BATCH_ROWS, _FEW_ROWS, _BATCH_S, _PATIENCE_S = 500, 50, 0.25, 60.0
+_BATCH_LIMIT_S = 0.7  # later rows may cost far more than those by which a batch was sized
 _CONTENTION = ("55P03", "40P01", "40001", "23505", "23P01", "23503")
 _MAY_PASS = f"reason <> '{CHANGED}'"  # a skipped row that may only have lacked a row of another batch
 _WAITING = f"SELECT n FROM undo_skipped WHERE t = {{}} AND {_MAY_PASS}"
@@ -128,7 +129,7 @@ class Live:
         for target in plan.targets:
             self._progress(f"pairing the rows of {target.table.label}")
             in_order = order.live.in_batches or target.pages < _SORTED_PAGES_MAX
-            await self._run("\n".join([*storing(target, "", in_order=in_order), f"DROP TABLE {target.images}"]))
+            await self._run("\n".join([*storing(target, "", in_order=in_order), f"TRUNCATE {target.images}"]))
         await count_changes(plan, ask)
         await self._run(f"CREATE TEMP TABLE {PLAN}; CREATE TEMP TABLE undo_skipped (LIKE undo_plan); COMMIT")
         await self._run(f"SELECT set_config('search_path', {SEARCH_PATH}, false); SET client_encoding = {self._encoding}")
@@ -177,30 +178,36 @@ class Live:
         moving = [one for members in families_with_moves(targets).values() for one in members]
         whole = [one for one in targets if one in moving or one.key is None]
         await self._run(self._plan.sequences.sql())
-        total, seen = sum(one.counts.total for one in targets), 0
         for span in _spans([one for one in targets if one not in whole]):
-            size, start, moved_at = _FIRST_BATCH_ROWS, span.start, time.monotonic()
-            # The wait for a table's lock does not shrink with the batch.
-            locks_table = switches_of(span.target, fire_triggers=self._plan.order.fire_triggers)
-            least = _FIRST_BATCH_ROWS if locks_table else 1
-            while start < span.end:
-                self._progress(f"undoing in batches: {seen:,} of {total:,} rows")
-                began, batch = time.monotonic(), _Span(span.target, start, min(span.end, start + size))
-                try:
-                    await self._step(await self._sources(batch), outcome, is_batch=True)
-                except psycopg.Error as error:
-                    if error.sqlstate not in _CONTENTION or time.monotonic() > moved_at + _PATIENCE_S:
-                        raise
-                    size = max(least, size // 2)
-                    await asyncio.sleep(_BATCH_S)  # the writers that have queued behind this attempt get their turn
-                    continue
-                seen, start, moved_at = seen + batch.end - start, batch.end, time.monotonic()
-                size = max(least, _FIRST_BATCH_ROWS // 10, int(size * min(2.0, _BATCH_S / (moved_at - began))))
+            await self._span(span, outcome)
         waiting = await column(self._session, f"SELECT DISTINCT t FROM undo_skipped WHERE {_MAY_PASS}")
         rest = {t: f"(SELECT * FROM undo_{t} WHERE n IN ({_WAITING.format(t)}))" for t in waiting}
         rest |= {one.number: one.changes for one in whole}
-        self._progress(f"undoing the rows that belong together: {seen:,} of {total:,} rows")
+        self._progress(f"undoing the rows that belong together: {outcome.progress}")
         return await self._step(rest, outcome, first=self._creation())
+
+    async def _span(self, span: _Span, outcome: Outcome) -> None:
+        size, start, moved_at, limit_s = _FIRST_BATCH_ROWS, span.start, time.monotonic(), _BATCH_LIMIT_S
+        while start < span.end:
+            self._progress(f"undoing in batches: {outcome.progress}")
+            began, batch = time.monotonic(), _Span(span.target, start, min(span.end, start + size))
+            try:
+                limit = f"SET LOCAL statement_timeout = {int(1000 * limit_s) if size > 1 else 0}"
+                await self._step(await self._sources(batch), outcome, is_batch=True, first=limit)
+            except psycopg.Error as error:
+                is_late = isinstance(error, psycopg.errors.QueryCanceled) and time.monotonic() > began + limit_s
+                if not (is_late or error.sqlstate in _CONTENTION) or time.monotonic() > moved_at + _PATIENCE_S:
+                    raise
+                # The wait for a table's lock does not shrink with the batch.
+                if is_late or not switches_of(span.target, fire_triggers=self._plan.order.fire_triggers):
+                    size = max(1, size // 4)
+                await asyncio.sleep(_BATCH_S)  # the writers that have queued behind this attempt get their turn
+                continue
+            start, moved_at = batch.end, time.monotonic()
+            if size == 1:
+                limit_s = max(_BATCH_LIMIT_S, 2 * (moved_at - began))
+            # Part of a batch's time does not depend on its size, so a slow one is no reason to have only a few rows.
+            size = min(2 * size, max(_FEW_ROWS, int(size * _BATCH_S / (moved_at - began))))
 
     async def _sources(self, batch: _Span) -> dict[int, str]:
         """A batch also has the skipped rows that its own may need: their parents, or the originals of their copies."""

@@ -1,5 +1,6 @@
 """Counts the changes of an undo, and lists its conflicts with their old, mistaken and present values."""
 
+import itertools
 import json
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
@@ -16,10 +17,12 @@ Rows = list[tuple[str | None, ...]]
 #: Runs a query that can use the targets' changes.
 Ask = Callable[[str], Awaitable[Rows]]
 
+#: The old, the mistaken and the present row of ``Target.looked_up``, and the test of whether each exists.
+SIDES = {"u.o": "u.had", "u.m": "u.has", "t.p": "t.tid IS NOT NULL"}
 _INTEGERS = ("smallint", "integer", "bigint")
 _LISTED_BYTES = 8 << 20
 _SUMMARY = """
-SELECT t, action, reason, to_json(clashes), count(*), json_agg(n) FILTER (WHERE rank <= {limit})
+SELECT t, action, reason, pg_catalog.to_json(clashes), count(*), pg_catalog.json_agg(n) FILTER (WHERE rank <= {limit})
 FROM (SELECT *, row_number() OVER (ORDER BY t, n) AS rank FROM {plan} WHERE action = 'skip'
   UNION ALL SELECT *, NULL FROM {plan} WHERE action <> 'skip') u GROUP BY t, action, reason, clashes
 """
@@ -36,7 +39,7 @@ async def count_changes(plan: Plan, ask: Ask) -> None:
     for target in (one for one in plan.targets if one.counts.deleted and not one.is_dropped):
         tables = f"ARRAY[{', '.join(map(literal, (target.table.label, *target.table.ancestors)))}]"
         for one in (one for one in target.fields.values() if one.has_default and not one.constant and one.base in _INTEGERS):
-            last = f"(SELECT max(o{one.number}) FROM {target.changes})"
+            last = f"(SELECT max({target.value('u.o', one)}) FROM {target.changes} u WHERE had)"
             for (label,) in await ask(OF_COLUMN.format(last=last, tables=tables, name=literal(one.name))):
                 if label not in plan.sequences.restarted:
                     plan.notes.append(f"sequence {label} is behind the rows that return: advance it with setval")
@@ -45,14 +48,6 @@ async def count_changes(plan: Plan, ask: Ask) -> None:
 def summary(plan: str, limit: int) -> str:
     """A query for ``Outcome.add``, of a table like ``undo_plan``."""
     return _SUMMARY.format(plan=plan, limit=limit)
-
-
-def beside_present(target: Target) -> str:
-    """The changes as ``u``, and their present rows as ``t``."""
-    if target.key is None:
-        return f"{target.changes} u, (SELECT NULL AS tid{''.join(f', NULL AS p{one.number}' for one in target.attributes)}) t"
-    row = f"SELECT * FROM {target.present} t WHERE {target.has_key('t.p', 'u.m')} OFFSET 0"
-    return f"{target.changes} u LEFT JOIN LATERAL ({row}) t ON true"
 
 
 class Outcome:
@@ -68,6 +63,11 @@ class Outcome:
     @property
     def undone(self) -> int:
         return sum(one.counts.undone for one in self._targets.values())
+
+    @property
+    def progress(self) -> str:
+        counts = [one.counts for one in self._targets.values()]
+        return f"{sum(one.undone + one.already_undone for one in counts):,} of {sum(one.total for one in counts):,} rows"
 
     def add(self, rows: Rows) -> None:
         for t, action, reason, clashes, rows_text, listed in rows:
@@ -107,16 +107,18 @@ class Outcome:
 
     async def _conflicts(self, target: Target, ask: Ask) -> list[Conflict]:
         listed, names, found = self._listed[target.number], list(target.fields), []
-        values = "".join(f", {start}{one.number}" for start in ("u.o", "u.m", "t.p") for one in target.fields.values())
+        sides = ", ".join(
+            f"({at}, {is_there}{''.join(f', {target.value(start, one)}::{one.carrier}' for one in target.fields.values())})"
+            for at, (start, is_there) in enumerate(SIDES.items())
+        )
         rows = (
-            f"SELECT u.n, u.had, u.has, t.tid IS NOT NULL AS is_there{values} FROM {beside_present(target)}"
+            f"SELECT u.n, v.* FROM {target.looked_up(target.changes)}, LATERAL (VALUES {sides}) v(side, is_there)"
             f" WHERE u.n = ANY ('{{{','.join(map(str, listed))}}}')"
         )
         sized = f"SELECT *, sum(length(ROW(u.*)::text)) OVER (ORDER BY n) AS size FROM ({rows}) u"
-        for n, *row, _ in await ask(f"SELECT * FROM ({sized}) u WHERE size <= {_LISTED_BYTES // len(self._listed)} ORDER BY n"):
-            old, mistaken, present = (
-                dict(zip(names, row[3 + at * len(names) :], strict=False)) if row[at] == "t" else None for at in range(3)
-            )
+        fitting = await ask(f"SELECT * FROM ({sized}) u WHERE size <= {_LISTED_BYTES // len(self._listed)} ORDER BY n, side")
+        for n, own in itertools.groupby(fitting, lambda row: row[0]):
+            old, mistaken, present = (dict(zip(names, row[3:-1], strict=True)) if row[2] == "t" else None for row in own)
             reason, columns = listed[int(n or 0)]
             found.append(Conflict(target.table.label, reason, RowChange(old, mistaken), present, columns))
         return found

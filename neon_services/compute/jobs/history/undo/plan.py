@@ -14,7 +14,8 @@ from neon_services.compute.jobs.history.undo.user_types import altered, user_typ
 from neon_services.compute.sessions import column, exists
 from neon_services.protocols.row_history import Order
 
-COLUMNS_MAX = 750  # a change has each column twice, and a row of Postgres at most 1,600
+_COLUMNS_MAX = 1598  # an image has two more, and a table at most 1,600
+_COMPOSED_COLUMNS_MAX = 400  # the query that composes several runs has four values for each, and at most 1,664
 Fields = dict[str, Attribute]
 
 
@@ -38,8 +39,8 @@ def _refuse_ddl(difference: Difference, *, has_ddl: bool) -> Table:
         or list(difference.before.columns) != list(difference.after.columns)
     ):
         raise LeftOut("the transaction has altered its columns")
-    if len(old.columns) > COLUMNS_MAX:
-        raise LeftOut(f"it has more than {COLUMNS_MAX} columns: copy its rows from a branch of that time")
+    if len(old.columns) > _COLUMNS_MAX:
+        raise LeftOut(f"it has more than {_COLUMNS_MAX} columns: copy its rows from a branch of that time")
     return old
 
 
@@ -147,11 +148,16 @@ class Plan:
             raise LeftOut("it has no key, so it can be undone only by whole rows")
 
     async def _enter(self, target: Target) -> Target:
-        """The target that earlier transactions have made for this table, or this one. Raises LeftOut."""
+        """The target that earlier transactions have made for this table, or this one. Raises LeftOut, Objection."""
         label = target.table.label
         if earlier := next((one for one in self.targets if one.table.label == label), None):
             if (list(earlier.fields.values()), earlier.key) != (list(target.fields.values()), target.key):
                 raise LeftOut("its columns or its key have changed between the transactions: undo the later ones first")
+            if target.key and len(target.fields) > _COMPOSED_COLUMNS_MAX:
+                raise Objection(
+                    f"{label} has more than {_COMPOSED_COLUMNS_MAX} columns, and other transactions have written its rows"
+                    " between these: undo the later ones first, or undo a period"
+                )
             return earlier
         self.targets.append(target)
         if target.is_dropped:

@@ -8,7 +8,7 @@ from neon_services.compute.jobs.history.past import Objection
 from neon_services.compute.jobs.history.undo.changes import changes_of, image_columns
 from neon_services.compute.jobs.history.undo.conflicts import REFERRED, Decision
 from neon_services.compute.jobs.history.undo.images import Images
-from neon_services.compute.jobs.history.undo.outcome import Outcome, Rows, beside_present, count_changes, summary
+from neon_services.compute.jobs.history.undo.outcome import SIDES, Outcome, Rows, count_changes, summary
 from neon_services.compute.jobs.history.undo.plan import Fields, Plan
 from neon_services.compute.jobs.history.undo.step import PLAN, SEARCH_PATH, SETTINGS, Step, creation, storing
 from neon_services.compute.jobs.history.undo.target import Target
@@ -28,8 +28,8 @@ _REFUSAL = f"""FOR found IN SELECT (ARRAY[{{tables}}])[t] AS label, reason, coun
     USING DETAIL = format('For each of them, %s.', found.reason),
       HINT = 'Ask for the undo again, which lists them, or leave them out with --skip-conflicts.';
 END LOOP;"""
-_PRINTING = """FOR found IN SELECT reason, {values} FROM (SELECT n, reason FROM undo_plan WHERE t = {number} AND action = 'skip'
-    ORDER BY n LIMIT {limit}) skipped, LATERAL (SELECT * FROM {rows} WHERE u.n = skipped.n OFFSET 0) u LOOP
+_PRINTING = """FOR found IN SELECT reason, {values} FROM {rows} JOIN (SELECT n, reason FROM undo_plan
+    WHERE t = {number} AND action = 'skip' ORDER BY n LIMIT {limit}) skipped ON skipped.n = u.n ORDER BY u.n LOOP
   RAISE NOTICE 'skipped a row of %, because %: old %, mistaken %, present %',
     {label}, found.reason, found.old, found.mistaken, found.present;
 END LOOP;"""
@@ -94,6 +94,7 @@ class Script:
             f"set_config('{name}', '{value}', false)" for name, value in (SETTINGS | {"enable_nestloop": "off"}).items()
         )
         await plan.present.read(f"SELECT {', '.join(settings)}, set_config('search_path', {SEARCH_PATH}, false)")
+        await plan.present.read("RESET timezone")  # a check may depend on it, and the file runs with the role's
         await count_changes(plan, self._ask)
         outcome, step = Outcome(plan), None
         if plan.targets:
@@ -147,14 +148,11 @@ class Script:
             yield _REFUSAL.format(tables=", ".join(labels.get(number, "NULL") for number in range(1, max(labels) + 1)))
             return
         for target in targets:
+            fields = target.fields.values()
             values = (
-                f"CASE WHEN {is_there} THEN ROW({', '.join(f'{start}{one.number}' for one in target.fields.values())})::text"
+                f"CASE WHEN {is_there} THEN ROW({', '.join(target.value(start, one) for one in fields)})::text"
                 f" ELSE 'none' END AS {name}"
-                for name, start, is_there in (
-                    ("old", "o", "had"),
-                    ("mistaken", "m", "has"),
-                    ("present", "p", "tid IS NOT NULL"),
-                )
+                for name, (start, is_there) in zip(("old", "mistaken", "present"), SIDES.items(), strict=True)
             )
-            rows, label = beside_present(target), literal(target.table.label)
+            rows, label = target.looked_up(target.changes), literal(target.table.label)
             yield _PRINTING.format(values=", ".join(values), number=target.number, limit=_PRINTED_MAX, rows=rows, label=label)

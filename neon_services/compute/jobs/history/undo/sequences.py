@@ -7,22 +7,27 @@ from neon_services.compute.jobs.history.undo.text import block, literal
 from neon_services.compute.sessions import column
 
 _SEQUENCES = """
-SELECT json_build_array(c.oid::bigint, relfilenode::bigint, (SELECT refobjid::regclass::text FROM pg_depend
-  WHERE (classid, objid, refclassid) = (c.tableoid, c.oid, c.tableoid) AND deptype IN ('a', 'i')))
+SELECT json_build_array(c.oid::bigint, relfilenode::bigint, c.oid::regclass::text,
+  (SELECT refobjid::regclass::text FROM pg_depend
+    WHERE (classid, objid, refclassid) = (c.tableoid, c.oid, c.tableoid) AND deptype IN ('a', 'i')))
 FROM pg_class c WHERE relkind = 'S' AND relpersistence = 'p'
 """
+#: The number before the next one, also if the sequence has given none since it was set.
+_LAST = """SELECT CASE WHEN last BETWEEN seqmin AND seqmax THEN last::bigint END
+FROM {} s, pg_sequence, CAST(last_value::numeric - seqincrement * (NOT is_called)::int AS numeric) last
+WHERE seqrelid = %s::oid"""
 #: Whether the sequence ``s`` has yet to give the number ``last``. Null if the role may not know.
 _IS_BEHIND = """CASE WHEN has_sequence_privilege(s.seqrelid, 'SELECT, USAGE') THEN last BETWEEN seqmin AND seqmax
-    AND coalesce((last::numeric - pg_sequence_last_value(s.seqrelid)) * seqincrement > 0, true) END"""
+    AND coalesce((last::numeric - pg_catalog.pg_sequence_last_value(s.seqrelid)) * seqincrement > 0, true) END"""
 _ADVANCE = """IF NOT has_sequence_privilege({name}, 'UPDATE') THEN RAISE WARNING 'this role may not advance sequence %', {name};
-ELSE PERFORM setval(s.seqrelid, last) FROM pg_sequence s, CAST({last} AS bigint) last
+ELSE PERFORM pg_catalog.setval(s.seqrelid, last) FROM pg_sequence s, CAST({last} AS bigint) last
   WHERE s.seqrelid = {name}::regclass AND {is_behind} IS NOT FALSE;
 END IF;"""
 #: Those that a column owns or takes its default from, also by way of the partitioned table.
 OF_COLUMN = f"""
 SELECT s.seqrelid::regclass FROM pg_sequence s, CAST({{last}} AS bigint) last WHERE {_IS_BEHIND} AND seqincrement > 0
-  AND s.seqrelid IN (SELECT unnest(ARRAY[pg_get_serial_sequence(own, attname)::regclass::oid, refobjid])
-    FROM unnest({{tables}}) own JOIN pg_attribute ON (attrelid, attname) = (own::regclass, {{name}})
+  AND s.seqrelid IN (SELECT pg_catalog.unnest(ARRAY[pg_catalog.pg_get_serial_sequence(own, attname)::regclass::oid, refobjid])
+    FROM pg_catalog.unnest({{tables}}) own JOIN pg_attribute ON (attrelid, attname) = (own::regclass, {{name}})
     LEFT JOIN pg_attrdef d ON (adrelid, adnum) = (attrelid, attnum)
     LEFT JOIN pg_depend ON (classid, objid) = (d.tableoid, d.oid))
 """
@@ -34,11 +39,11 @@ class Sequences:
 
     async def add(self, before: Past, after: Past, present: Past, names: Sequence[str]) -> None:
         """A restart gives a sequence a new file. With ``names``, only the sequences of those tables count."""
-        files = {oid: file for oid, file, _ in await column(after.admin, _SEQUENCES)}
+        files = {oid: file for oid, file, _, _ in await column(after.admin, _SEQUENCES)}
         tables = {label for one in before.tables if one.is_among(names) for label in (one.label, *one.ancestors, *one.parents)}
-        for oid, file, owner in await column(before.admin, _SEQUENCES):
+        for oid, file, label, owner in await column(before.admin, _SEQUENCES):
             if files.get(oid, file) != file and (owner in tables or not names):
-                (last,) = await column(before.admin, "SELECT pg_sequence_last_value(%s::oid)", str(oid))
+                (last,) = await column(before.admin, _LAST.format(label.replace("%", "%%")), str(oid))
                 labels = await column(
                     present.admin, "SELECT seqrelid::regclass::text FROM pg_sequence WHERE seqrelid = %s::oid", str(oid)
                 )

@@ -41,7 +41,19 @@ SEARCH_PATH = "pg_catalog.concat_ws(', ', 'pg_catalog, pg_temp', nullif(pg_catal
 PLAN = "undo_plan (t int, n bigint, tid tid, action text, reason text, clashes text[])"
 _ROW_LOCKS_MAX = 10_000  # more would likely deadlock with the application, so the table is locked instead
 _WAITS_MS, _ATTEMPTS_BY_ROWS, _BATCH_WAIT_MS = (250, 250, 500, 500, 1000, 2000, 4000, 10_000), 3, 400
-_COUNTS = """(SELECT jsonb_object_agg(relid, ARRAY[n_tup_ins, n_tup_upd + n_tup_del]) FROM pg_stat_xact_user_tables
+#: Postgres aborts the transaction that finds a deadlock, and each looks for one after it has waited for a second. So the undo
+#: waits long only for its first lock, and gives up on the others before then. The next attempt begins with the busy table.
+_LOCKING = """deadline := NULL;
+  FOREACH busy IN ARRAY CASE WHEN attempt > {by_rows} THEN tables ELSE ARRAY(SELECT one
+      FROM pg_catalog.unnest(tables) one WHERE one = ANY (ARRAY[{always}]::text[])) END LOOP
+    EXECUTE 'LOCK ONLY ' || busy || ' IN EXCLUSIVE MODE';
+    deadline := coalesce(deadline, clock_timestamp() + interval '0.7 s');
+    PERFORM set_config('lock_timeout', greatest(1, 1000 * extract(epoch FROM deadline - clock_timestamp()))::int::text, true);
+  END LOOP;
+  PERFORM set_config('lock_timeout', '100', true);
+  {rows}
+  PERFORM set_config('lock_timeout', waits[attempt]::text, true);"""
+_COUNTS = """(SELECT pg_catalog.jsonb_object_agg(relid, ARRAY[n_tup_ins, n_tup_upd + n_tup_del]) FROM pg_stat_xact_user_tables
       WHERE schemaname !~ '^pg_temp' AND n_tup_ins + n_tup_upd + n_tup_del > 0)"""
 _WRITTEN = f"""(SELECT key::oid AS relid, (value ->> 0)::bigint - coalesce((counts -> key ->> 0)::bigint, 0) AS added,
       (value ->> 1)::bigint - coalesce((counts -> key ->> 1)::bigint, 0) AS changed FROM jsonb_each({_COUNTS})) written"""
@@ -52,14 +64,15 @@ _ANY_REFERRING_ROW = """EXISTS (WITH steps AS (SELECT (ARRAY[{tables}]::regclass
       SELECT FROM {written} WHERE changed > (SELECT coalesce(sum(count), 0) FROM steps WHERE own = relid)
         AND EXISTS (SELECT FROM pg_constraint JOIN steps ON confrelid = own
           WHERE CASE action WHEN 'delete' THEN confdeltype ELSE confupdtype END IN ('c', 'n', 'd')
-            AND (conrelid = relid OR conrelid IN (SELECT pg_partition_ancestors(relid)))))"""
-_BODY = """DECLARE waits int[] := '{{{waits}}}'; counts jsonb; done bigint; more bigint; BEGIN
+            AND (conrelid = relid OR conrelid IN (SELECT pg_partition_ancestors(relid::regclass)))))"""
+_BODY = """DECLARE waits int[] := '{{{waits}}}'; counts jsonb; done bigint; more bigint;
+tables text[] := ARRAY[{tables}]; busy text; deadline timestamptz; BEGIN
 IF NOT current_setting('track_counts')::bool THEN
   RAISE 'nothing was undone: track_counts is off, so changes to other rows would go unnoticed'
     USING HINT = 'Have a superuser turn it on for this role.';
 END IF;
 {first}
-FOR attempt IN 1..cardinality(waits) LOOP BEGIN
+FOR attempt IN 1..pg_catalog.cardinality(waits) LOOP BEGIN
   PERFORM set_config('lock_timeout', waits[attempt]::text, true);
   {locks}
   -- The planner cannot estimate the steps of the decision, and a nested loop over two of them would take hours.
@@ -86,6 +99,7 @@ EXCEPTION WHEN lock_not_available OR deadlock_detected OR serialization_failure
     OR unique_violation OR exclusion_violation OR foreign_key_violation THEN
   -- The application can take a value or delete a parent until the table is locked.
   IF attempt = pg_catalog.cardinality(waits) OR attempt > {by_rows} AND SQLSTATE NOT IN ('55P03', '40P01') THEN RAISE; END IF;
+  tables := pg_catalog.array_remove(pg_catalog.array_prepend(busy, pg_catalog.array_remove(tables, busy)), NULL);
 END; END LOOP;
 END"""
 
@@ -135,11 +149,17 @@ class Step:
             f"ALTER TABLE ONLY {label} ENABLE {'ALWAYS ' * one.is_always}{one.kind} {quoted(one.name)};"
             for label, one in switches
         )
+        locking = _LOCKING.format(
+            by_rows=_ATTEMPTS_BY_ROWS,
+            always=", ".join(labels[one.number] for one in targets if self._locks_table(one)),
+            rows="\n  ".join(line for one in targets for line in self._row_locks(one)),
+        )
         body = _BODY.format(
+            tables=", ".join(labels.values()),
             waits=_BATCH_WAIT_MS if self.is_batch else ",".join(map(str, _WAITS_MS)),
             by_rows=_ATTEMPTS_BY_ROWS,
             first="\n".join(line for one in targets for line in self._pin(one)),
-            locks="\n  ".join([*disabling, *(line for one in targets for line in self._locks(one))]),
+            locks="\n  ".join([locking, *disabling]),
             decision=self.decision.tables(),
             may_apply="true" if self.may_skip else "NOT EXISTS (SELECT FROM undo_plan WHERE action = 'skip')",
             counts=_COUNTS,
@@ -177,13 +197,9 @@ class Step:
         problem = literal(f"nothing was undone: the columns of {label} have changed since")
         yield f"IF NOT {all_of(conditions)} THEN\n  RAISE USING MESSAGE = {problem}, HINT = 'Ask for the undo again.';\nEND IF;"
 
-    def _locks(self, target: Target) -> Iterator[str]:
-        table, source = f"LOCK ONLY {target.table.label} IN EXCLUSIVE MODE;", self.decision.sources[target.number]
-        if self._locks_table(target):
-            yield table
-            return
-        yield f"IF attempt > {_ATTEMPTS_BY_ROWS} THEN {table} END IF;"
-        if target.counts.inserted or target.counts.updated:
+    def _row_locks(self, target: Target) -> Iterator[str]:
+        source = self.decision.sources[target.number]
+        if (target.counts.inserted or target.counts.updated) and not self._locks_table(target):
             mode = "UPDATE" if target.number in self.decision.is_referred else "NO KEY UPDATE"
             row = f"SELECT FROM {target.present} t WHERE {target.has_key('t.p', 'u.m')} FOR {mode}"
             yield f"PERFORM FROM {source} u, LATERAL ({row}) t WHERE u.has;"
@@ -213,7 +229,7 @@ def _due(target: Target, action: str) -> str:
 
 def _settable(target: Target) -> list[str]:
     return [
-        f"{name} = CASE WHEN {target.restores(one)} THEN u.o{one.number}::{one.base} ELSE t.{name} END"
+        f"{name} = CASE WHEN {target.restores(one)} THEN {target.value('u.o', one)}::{one.base} ELSE t.{name} END"
         for one in target.updated
         if not one.is_identity
         for name in [quoted(one.name)]
@@ -232,7 +248,7 @@ def _update(target: Target, action: str) -> str:
 def _insert(target: Target) -> str:
     stored = [one for one in target.fields.values() if not one.generated]
     names = f" ({', '.join(quoted(one.name) for one in stored)})" * bool(stored)
-    values = ", ".join(f"u.o{one.number}::{one.base}" for one in stored)
+    values = ", ".join(f"{target.value('u.o', one)}::{one.base}" for one in stored)
     return (
         f"INSERT INTO {target.table.label}{names} OVERRIDING SYSTEM VALUE\n"
         f"        SELECT {values} FROM {_due(target, 'insert')} WHERE true"

@@ -3,6 +3,9 @@
 For the column with the number 3, ``c3`` is its image, ``o3`` its old value, ``m3`` the mistaken one, ``p3`` the present one,
 and ``w3`` the wanted one, which the row has after the undo. A change ``had`` a row before the mistake and ``has`` one after it.
 Its array ``d`` says for each field whether the undo restores that.
+
+The changes of a wide table would not fit into a row. They are *packed*: ``o`` and ``m`` are whole images, which TOAST
+can store.
 """
 
 from collections.abc import Iterable
@@ -16,6 +19,7 @@ from neon_services.protocols.row_history import UndoneTable
 #: Equal values of these types have equal bytes.
 _SIMPLE = {"smallint", "integer", "bigint", "boolean", "uuid", "date", "bytea"}
 _SIMPLE |= {f"timestamp {zone} time zone" for zone in ("with", "without")}
+_UNPACKED_FIELDS_MAX = 50  # twice as many values of 64 bytes fit into a page
 
 
 def same(one: Attribute, left: str, right: str, *, is_stored: bool = False) -> str:
@@ -66,6 +70,15 @@ class Target:
         return f"undo_images_{self.number}"
 
     @property
+    def is_packed(self) -> bool:
+        """Changes that are composed of several runs are no images, and cannot be packed."""
+        return len(self.fields) > _UNPACKED_FIELDS_MAX and (self.runs == 1 or self.key is None)
+
+    def value(self, start: str, one: Attribute) -> str:
+        """The SQL of a field. ``start`` is ``u.o`` or ``u.m`` of a change, or a prefix of plain columns like ``t.p``."""
+        return f"({start}).c{one.number}" if self.is_packed and start in ("u.o", "u.m") else f"{start}{one.number}"
+
+    @property
     def key_fields(self) -> list[Attribute]:
         return [one for number in (self.key.key if self.key else ()) for one in self.attributes if one.number == number]
 
@@ -80,6 +93,14 @@ class Target:
         columns = "".join(f", {quoted(one.name)}::{one.base} AS p{one.number}" for one in self.attributes)
         return f"(SELECT ctid AS tid{columns} FROM ONLY {self.table.label})"
 
+    def looked_up(self, source: str) -> str:
+        """These changes as ``u``, each beside the present row ``t`` that has its key, if there is one."""
+        if self.key is None or self.is_dropped:
+            nothing = "".join(f", NULL::{one.base} AS p{one.number}" for one in self.attributes)
+            return f"{source} u CROSS JOIN (SELECT NULL::tid AS tid{nothing}) t"
+        row = f"SELECT * FROM {self.present} t WHERE {self.has_key('t.p', 'u.m')} OFFSET 0"
+        return f"{source} u LEFT JOIN LATERAL ({row}) t ON true"
+
     def restores(self, one: Attribute) -> str:
         return f"u.d[{list(self.fields.values()).index(one) + 1}]"
 
@@ -91,7 +112,8 @@ class Target:
 
     def text(self, start: str) -> str:
         """A whole row, which stands for the key if there is none."""
-        return f'ROW({", ".join(f"{start}{one.number}::{one.carrier}" for one in self.fields.values())})::text COLLATE "C"'
+        values = ", ".join(f"{self.value(start, one)}::{one.carrier}" for one in self.fields.values())
+        return f'ROW({values})::text COLLATE "C"'
 
     def using(self, numbers: Iterable[int] | None) -> list[Attribute]:
         """The columns that these depend on. None stands for all."""

@@ -1,5 +1,7 @@
 """Takes an undo through its runs: each gives images to the file or to the live session."""
 
+from collections.abc import Iterator
+
 from neon_services.compute.jobs.history.comparison import DDL_NOTE, Pages, candidates, measure, probe
 from neon_services.compute.jobs.history.difference import Difference
 from neon_services.compute.jobs.history.past import Past, Progress
@@ -7,6 +9,17 @@ from neon_services.compute.jobs.history.undo.images import PREPARING, images_of
 from neon_services.compute.jobs.history.undo.live import Live
 from neon_services.compute.jobs.history.undo.plan import LeftOut, Plan
 from neon_services.compute.jobs.history.undo.script import Script
+from neon_services.compute.jobs.history.undo.target import Target
+
+
+def _omitted_children(targets: list[Target], past: Past, pages: Pages, names: list[str]) -> Iterator[str]:
+    """Notes on the tables that are not named, although a foreign key's action may have changed them."""
+    for target in targets:
+        for key in (key for key in target.rules.foreign_keys if target.at(key.parent)):
+            children = [one for one in past.tables if one.is_among([key.child.label]) and not one.is_among(names)]
+            is_written = any(pages.deleted[one.file] or pages.updated[one.file] for one in children)
+            if is_written and (key.acts_on_update or key.acts_on_delete):
+                yield f"{key.child.label} refers to {key.parent.label} and has changed too: name it, to undo that as well"
 
 
 async def add_run(
@@ -26,6 +39,7 @@ async def add_run(
                 plan.notes.append(f"{difference.table.label} is not undone, because {why}")
             if difference.result.deleted or (difference.gap and difference.most_deleted):
                 plan.lost_from = difference.table.label
+    plan.notes += _omitted_children([target for _, target, _ in chosen], sides[1], pages, plan.order.tables)
     for past in sides:
         await past.read(PREPARING)
     for difference, target, fields in chosen:
