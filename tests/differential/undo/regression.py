@@ -2,6 +2,7 @@
 
 The tables must then equal those just before it, unless the undo has named a reason. psql runs the suite in single steps.
 The undos alternate between a trial on a new branch, and the SQL file in a transaction that is rolled back.
+A series of INSERTs into one table is one undo of several transactions, which halves the time.
 
 Run as root: ``python -m tests.differential.undo.regression [--share 0.05] [TEST ...]``
 """
@@ -23,11 +24,12 @@ from tests import seeds
 from tests.suites.sources import fetch_tests
 from tests.support.api_support import ApiProject
 from tests.support.control_plane_support import running_whole
-from tests.support.row_history import ask, position
+from tests.support.row_history import ask
 
 _DATABASE = "regression"
 _ASKED, _STEP = b"***(press return to proceed", b"***(Single step mode"
 _WRITES = re.compile(rb"(?is)\s*(begin|start|insert|update|delete|merge|truncate|copy .* from|with .*(insert|update|delete)\s)")
+_INSERT = re.compile(rb"(?i)\s*insert\s+into\s+([\w.]+)[^;]*\bvalues\b(?![^;]*conflict)")
 _TABLES = """select format('%I.%I', nspname, relname) from pg_class c join pg_namespace n on n.oid = relnamespace
 where relkind = 'r' and relpersistence = 'p' and c.oid >= 16384"""
 _DIGEST = "select {}, count(*), sum(hashtextextended(row(t.*)::text, 0)::numeric) from only {} t"
@@ -55,7 +57,7 @@ def _digests(session, labels):
 
 class Judge:
     def __init__(self, project):
-        self._project, self.verdicts, self.faults = project, Counter(), []
+        self._project, self.verdicts, self.faults, self.transactions = project, Counter(), [], 0
         self._session = project.connect("root", database=_DATABASE)
         self._session.prepare_threshold = None
 
@@ -63,13 +65,14 @@ class Judge:
         return all(is_idle for (is_idle,) in self._session.execute(_IS_IDLE))
 
     def begin(self):
-        self._since, self._before = position(self._project), contents(self._session)
+        (self._since,) = self._session.execute("select pg_current_wal_flush_lsn()::text").fetchone()
+        self._before = contents(self._session)
 
     def end(self, what):
         after = contents(self._session)
         if not (changed := {label for label, digest in self._before.items() if after.get(label) != digest}):
             return
-        where = {"database_name": _DATABASE, "since": self._since}
+        where = {"database_name": _DATABASE, "since": self._since, "limit": 10_000}
         listed = ask(self._project, "transactions", **where)["transactions"]
         body = {
             "transaction_ids": [one["id"] for one in listed if one["tables"]],
@@ -77,7 +80,10 @@ class Judge:
             "role_name": "root",
         }
         is_trial = self.verdicts.total() % 2 == 0
-        report = ask(self._project, "undo", **body, trial=is_trial, skip_conflicts=True)
+        self.transactions += len(body["transaction_ids"])
+        report = "no transaction is listed"
+        if body["transaction_ids"]:
+            report = ask(self._project, "undo", **body, trial=is_trial, skip_conflicts=True)
         try:
             verdict = report if isinstance(report, str) else self._verdict(report, changed, is_trial)
         except psycopg.Error as error:
@@ -123,16 +129,19 @@ def _statements(psql):
 
 def run_test(project, judge, script, environment, is_chosen):
     login = psycopg.conninfo.make_conninfo(project.conninfo("root", database=_DATABASE), application_name="suite")
+    series = None
     argv, what = ["psql", "-Xqs", "--output=/dev/null", "--file", script, login], ""
     with subprocess.Popen(
         argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment
     ) as psql:
         for statement in _statements(psql):
-            if what and judge.is_between_transactions():
+            table = (found := _INSERT.match(statement)) and found[1]
+            if what and not (table and table == series) and judge.is_between_transactions():
                 judge.end(what)
                 what = ""
             if not what and _WRITES.match(statement) and is_chosen() and judge.is_between_transactions():
                 judge.begin()
+                series = table
                 what = f"{script.stem}: {' '.join(statement.decode(errors='replace').split())[:150]}"
     if what:
         judge.end(what)
@@ -156,8 +165,8 @@ def main():
         for name in names[: max(map(names.index, arguments.tests or names)) + 1]:
             share = arguments.share * (name in (arguments.tests or names))
             run_test(project, judge, source / f"sql/{name}.sql", environment, lambda share=share: choose.random() < share)
-            print(f"{name}: {dict(judge.verdicts)}", file=sys.stderr, flush=True)
-    print(dict(judge.verdicts))
+            print(f"{name}: {judge.transactions} {dict(judge.verdicts)}", file=sys.stderr, flush=True)
+    print(f"{judge.transactions} transactions in these undos: {dict(judge.verdicts)}")
     sys.exit(bool(judge.faults) or not judge.verdicts["equal"])
 
 
