@@ -15,6 +15,7 @@ from neon_services.admin.progress import Progress
 from neon_services.ground.errors import NeonError
 
 _KINDS = ("inserted", "updated", "deleted")
+_INTERRUPTS = (signal.SIGINT, signal.SIGTERM)
 _UNDO_OPTIONS = (
     "since",
     "until",
@@ -33,16 +34,23 @@ def _ask(cluster: Cluster, arguments: Namespace, kind: str, **body: Any) -> Any:
     path = f"/control/v1/history/{cluster.tenant(arguments.name).project_id}/{quote(arguments.branch, safe='')}"
     body |= {"database_name": arguments.database, "tables": arguments.table, "limit": arguments.limit}
     body |= {"role_name": arguments.role} if "role" in arguments else {}
-    job, progress = cluster.control("POST", f"{path}/{kind}", body), Progress()
-    shown = ""
+    progress, shown = Progress(), ""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cancels the job
+    job: Any = {"state": "failed"}
     try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, _INTERRUPTS)  # a job can be cancelled only when its ID is known
+        try:
+            job = cluster.control("POST", f"{path}/{kind}", body)
+        finally:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _INTERRUPTS)
         while job["state"] == "running":
             if job.get("progress", shown) != shown:
                 progress.step(printable(shown := job["progress"]))
             job = cluster.control("GET", f"{path}/jobs/{job['id']}")
     except KeyboardInterrupt:
-        if (job := cluster.control("DELETE", f"{path}/jobs/{job['id']}"))["state"] != "finished":
+        while job["state"] == "running":
+            job = cluster.control("DELETE", f"{path}/jobs/{job['id']}")
+        if job["state"] != "finished":
             progress.step(
                 "Cancelled."
                 + " Rows that were committed stay undone: run the command again for the rest." * ("in_batches" in body)

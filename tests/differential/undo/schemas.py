@@ -9,6 +9,7 @@ create domain feeling as mood; create function to_mood(text) returns mood langua
 create cast (text as mood) with function to_mood(text) as assignment;
 create function stamp() returns trigger language plpgsql as 'begin new.stamp := coalesce(old.stamp, 0) + 1; return new; end';
 create table ddl_log (tag text);
+create table pairs (a int, b int, primary key (a, b)); insert into pairs select g / 2, g % 2 from generate_series(0, 61) g;
 create function log_ddl() returns event_trigger language plpgsql as 'begin insert into public.ddl_log values (tg_tag); end';
 """
 #: Postgres prefers these to its own polymorphic functions, wherever they are in the search path.
@@ -86,7 +87,7 @@ class Generator:
         parts += ["twice bigint generated always as (2 * id + coalesce(parent, 0)) stored"] * (
             kind == "plain" and choose.random() < 0.2
         )
-        parts += (f"filler{at} uuid default md5('{at}')::uuid" for at in range(choose.choice([0, 0, 0, 50])))
+        parts += (f"filler{at} uuid default md5('{at}')::uuid" for at in range(choose.choice([0, 0, 0, 0, 0, 50, 260])))
         parents = [one.name for one in self.tables if one.kind == "plain"] + [name] * (kind == "plain")
         if parents and not any("twice" in part for part in parts) and choose.random() < 0.8:
             table.parent, action = choose.choice(parents), choose.choice(_ACTIONS)
@@ -164,6 +165,7 @@ class Generator:
             f"add check (id <> {choose.randint(1, ROWS)}) not valid",
             f"alter {column} set not null",
             f"add unique ({column})",
+            "add foreign key (parent, part) references pairs match full not valid",
         ]
         others = [f"vacuum full {table.name}", f"create publication everything for table {table.name}"]
         return choose.choice([*(f"alter table {table.name} {change}" for change in changes), *others])

@@ -101,8 +101,14 @@ def test_a_script_in_autocommit_is_one_undo(shop, by_ids):
 
 def test_other_writes_on_the_same_pages_do_not_split_a_script(shop):
     since = position(shop)
-    count = "update users set logins = 1 where id = {}"
-    shop.sql(*(text for n in range(1, 41) for text in (f"{_OOPS} where id = {n}", count.format(100 - n))))
+    with shop.connect() as session:
+        for n in range(1, 41):
+            session.execute(f"{_OOPS} where id = {n}")
+            if n % 4:
+                session.execute(f"update users set logins = 1 where id = {100 - n}")
+            else:
+                with session.cursor().copy("copy users (id, plan, logins) from stdin") as copy:
+                    copy.write_row((6000 + 3 * n, "plan 0", 1))
     listed = sorted(ask(shop, "transactions", since=since)["transactions"], key=lambda one: one["xid"])
     (shown,) = undo(shop, listed[::2], "file")["tables"]  # rows are shown only if two computes of the past have sufficed
     assert shown["updated"] == 40 and shop.sql(_WRONG) == [] and shop.sql("select sum(logins) from users") == [(40,)]
@@ -119,6 +125,36 @@ def test_the_undo_yields_before_the_application_finds_a_deadlock(new_project):
         application.execute("insert into a values (5); commit")
         assert undoing.result()["conflict_count"] == 0
     assert project.sql("select array(select n from a order by n), array(select n from b order by n)") == [([1, 5], [1, 5])]
+
+
+@pytest.mark.parametrize("way", ["apply", "batches"])
+def test_writers_that_lock_a_parent_before_its_children_do_not_fail(new_project, way):
+    (project := new_project()).sql("""
+        create table parents (id int primary key); create table t (id serial primary key, parent int references parents);
+        insert into parents select generate_series(0, 2);
+        insert into t (parent) select 1 + g % 2 from generate_series(1, 600) g;
+        create trigger locks_the_table before update on t for each row execute function suppress_redundant_updates_trigger()""")
+    mistake = commit(project, "update t set parent = 0")
+    write = "select from parents where id = {0} for update; select pg_sleep(0.02); insert into t (parent) values ({0})"
+
+    def write_until_undone(parent):
+        with project.connect() as session:
+            while not undoing.done():
+                session.execute(write.format(parent))
+
+    with ThreadPoolExecutor() as pool:
+        undoing = pool.submit(undo, project, [mistake], way)
+        list(pool.map(write_until_undone, [1, 2]))
+    assert undoing.result()["undo"][0]["undone"] == 600
+
+
+def test_the_children_of_a_row_that_has_returned_and_changed_get_a_way_back(shop):
+    shop.sql("create table orders (id int primary key references users on delete cascade); insert into orders values (1)")
+    mistake = commit(shop, "delete from users where id = 1")
+    undo(shop, [mistake], tables=["users"])
+    shop.sql("update users set logins = 1")
+    assert undo(shop, [mistake], "batches")["notes"][-1].endswith("undo again with --table public.orders")
+    assert undo(shop, [mistake], tables=["public.orders"])["undo"][0]["undone"] == 1
 
 
 def test_a_batch_that_takes_too_long_is_split(new_project):
@@ -177,7 +213,7 @@ def test_a_reload_with_its_cascade_and_a_restarted_sequence(new_project, way):
     ):
         report = undo(project, [commit(project, mistake)], way)
         assert project.sql(rows) == [(1, 5), (2, 6)]
-    assert "products_id_seq was restarted" in " ".join(report["notes"])
+    assert "products_id_seq was restarted" in (notes := " ".join(report["notes"])) and "advance it with setval" not in notes
     assert project.sql("insert into products (code) values ('c') returning id > 4") == [(True,)]
     report = undo(project, [commit(project, "delete from products; select setval('products_id_seq', 1)")], way)
     assert "products_id_seq is behind the rows" in " ".join(report["notes"])
@@ -303,6 +339,34 @@ def test_the_file_calls_no_function_that_a_user_could_overload(shop):
         and proname = any ('{%s}') and proargtypes::regtype[]::text ~ 'any'"""
     of_exact_types = {"count", "max", "min"}
     assert {name for (name,) in shop.sql(polymorphic % called)} <= of_exact_types
+
+
+@pytest.mark.parametrize("way", ["file", "apply"])
+def test_a_wide_table_that_others_write_between_two_mistakes(new_project, way):
+    fields = "".join(f", v{at} uuid default md5('{at}')::uuid" for at in range(300))
+    (project := new_project()).sql(f"create table t (id int primary key, a int, b int{fields}); insert into t values (1, 1, 1)")
+    first = commit(project, "update t set a = 2")
+    project.sql("update t set b = 2")
+    undo(project, [first, commit(project, "update t set a = 3")], way)
+    assert project.sql("select a, b, v299 = md5('299')::uuid from t") == [(1, 2, True)]
+
+
+def test_a_table_that_one_of_the_transactions_rules_out_is_left_out_whole(shop):
+    first = commit(shop, "delete from users where id = 1")
+    shop.sql("alter table users add newer int")
+    report = undo(shop, [first, commit(shop, "insert into users values (0)")])
+    assert "public.users is not undone" in " ".join(report["notes"]) and report["undo"] == []
+    assert shop.sql("select id from users where id < 2") == [(0,)]
+
+
+def test_what_does_not_return_or_stay_is_named(shop):
+    shop.sql("create table t as select 1 as a, null::int as b, 77 as g; create table p (a int, b int, primary key (a, b))")
+    dropped = commit(shop, "drop table t")
+    shop.sql("create table t (a int, b int, g int generated always as (a) stored, foreign key (a, b) references p match full)")
+    report = undo(shop, [dropped])
+    assert "generates g now" in " ".join(report["notes"]) and "MATCH FULL" in report["conflicts"][0]["reason"]
+    report = undo(shop, [commit(shop, "update users set id = 0, stamp = 9 where id = 1")], except_columns=["stamp"])
+    assert "a deleted or moved row returns as it was" in " ".join(report["notes"])
 
 
 def test_children_that_are_not_named_get_a_note(shop):

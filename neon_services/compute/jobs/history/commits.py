@@ -33,6 +33,7 @@ Detail = Literal["files", "blocks", "slots"]
 _OPERATION, _INSERT, _DELETE, _UPDATE, _HOT_UPDATE, _MULTI_INSERT = 0x70, 0x00, 0x10, 0x20, 0x40, 0x50
 _TUPLES_AT, _OLD_INFOBITS_AT, _KEYS_UPDATED = 2, 6, 0x10
 _INSERTED_SLOT_AT, _OLD_SLOT_AT, _NEW_SLOT_AT = 0, 4, 12
+_INIT_PAGE, _SLOTS = 0x80, np.arange(5 * 64)
 
 
 def summed(writes: np.ndarray, *keys: str) -> np.ndarray:
@@ -65,8 +66,8 @@ def _heap_writes(batch: WalBatch, database: int, detail: Detail) -> np.ndarray:
     writes["updated"] = np.isin(operation, (_UPDATE, _HOT_UPDATE)) & (refs["block_id"] == 0)
     blob, main = np.frombuffer(batch.blob, np.uint8), records["blob_off"].astype(np.int64) + 8 + records["main_off"]
 
-    def numbers(chosen: np.ndarray, at: int) -> np.ndarray:
-        return blob[main[chosen, None] + at + np.arange(2)].view("<u2").ravel()
+    def numbers(chosen: np.ndarray, at: int | np.ndarray) -> np.ndarray:
+        return blob[(main[chosen] + at)[:, None] + np.arange(2)].view("<u2").ravel()
 
     writes["inserted"][is_multi] = numbers(is_multi, _TUPLES_AT)
     is_update = writes["updated"] > 0
@@ -78,7 +79,12 @@ def _heap_writes(batch: WalBatch, database: int, detail: Detail) -> np.ndarray:
         for chosen, at in ((operation == _INSERT, _INSERTED_SLOT_AT), (has_old, _OLD_SLOT_AT), (is_update, _NEW_SLOT_AT)):
             slots = numbers(chosen, at).astype(np.uint64)
             writes["slots"][np.flatnonzero(chosen), slots // 64] |= np.uint64(1) << slots % 64
-        writes["slots"][is_multi] = 2**64 - 1
+        # COPY lists its slots in ascending order, unless it has filled a new page from the first one on.
+        count, is_new = writes["inserted"][is_multi], records["info"][is_multi] & _INIT_PAGE > 0
+        first = np.where(is_new, 1, numbers(is_multi, _TUPLES_AT + 2 * ~is_new))
+        last = numbers(is_multi, _TUPLES_AT + 2 * count * ~is_new)
+        is_written = (first[:, None] <= _SLOTS) & (last[:, None] >= _SLOTS)
+        writes["slots"][is_multi] = np.packbits(is_written, axis=1, bitorder="little").view("<u8")
     return summed(writes, "xid", "file", "block")
 
 

@@ -71,6 +71,7 @@ UNION ALL SELECT json_build_array('of its partition', bound, NULL) FROM own, pg_
 WHERE bound IS NOT NULL
 """
 _END = """(SELECT json_build_object('label', oid::regclass::text, 'is_partitioned', relkind = 'p', 'names', {names},
+  'is_lockable', has_table_privilege(reader, oid, 'UPDATE, DELETE, TRUNCATE'),
   'is_readable', has_table_privilege(reader, oid, 'SELECT') AND has_schema_privilege(reader, relnamespace, 'USAGE')
     AND (NOT relrowsecurity OR NOT relforcerowsecurity AND pg_has_role(reader, relowner, 'USAGE')))
   FROM pg_class WHERE oid = {table})"""
@@ -83,7 +84,7 @@ SELECT json_build_object('child', {_END.format(table="conrelid", names=_NAMES.fo
   'collations', array(SELECT CASE WHEN p.attcollation <> c.attcollation THEN {_COLLATE.format("p.attcollation")} ELSE '' END
     FROM unnest(confkey, conkey) WITH ORDINALITY k(parent, child, i), pg_attribute p, pg_attribute c
     WHERE (p.attrelid, p.attnum, c.attrelid, c.attnum) = (confrelid, parent, conrelid, child) ORDER BY i),
-  'acts_on_update', confupdtype <> 'a', 'acts_on_delete', confdeltype <> 'a')
+  'acts_on_update', confupdtype <> 'a', 'acts_on_delete', confdeltype <> 'a', 'is_full', confmatchtype = 'f')
 FROM own, pg_constraint WHERE contype = 'f' AND conparentid = 0 AND (conrelid IN (TABLE family) OR confrelid IN (TABLE family))
 """
 _REFUSED = """
@@ -154,6 +155,7 @@ class End(msgspec.Struct, frozen=True):
     is_partitioned: bool
     names: tuple[str, ...]
     is_readable: bool
+    is_lockable: bool
 
     @property
     def relation(self) -> str:
@@ -168,6 +170,7 @@ class ForeignKey(msgspec.Struct, frozen=True):
     collations: tuple[str, ...]  #: the parent's COLLATE clauses, where the child has another collation
     acts_on_update: bool  #: it is not NO ACTION
     acts_on_delete: bool
+    is_full: bool  #: MATCH FULL
 
 
 class Switch(msgspec.Struct, array_like=True):

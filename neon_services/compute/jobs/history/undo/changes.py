@@ -9,11 +9,14 @@ def image_columns(target: Target) -> str:
     return f"run int, side text{columns}"
 
 
-def changes_of(target: Target, *, in_order: bool = True) -> str:
-    """``m`` has the key also for a deleted row. The order is by key, with the rows that the mistake has inserted last."""
+def changes_of(target: Target, *, in_order: bool = True, is_stored: bool = False) -> str:
+    """``m`` has the key also for a deleted row. The order is by key, with the rows that the mistake has inserted last.
+
+    If the result ``is_stored``, the images are a table too, whose name is a type.
+    """
     if target.key is None:
         return _without_key(target)
-    rows = _paired(target) if target.runs == 1 else _composed(target)
+    rows = _paired(target) if target.runs == 1 else _composed(target, is_stored=is_stored)
     key = ", ".join(f"m{one.number}" for one in target.key_fields)
     wanted = "had AND has" if target.only_updates else "(had OR has)"
     order = f"ORDER BY had DESC, {key}" * in_order
@@ -34,7 +37,7 @@ def _flags(target: Target, had: str, has: str, old: str, mistaken: str) -> str:
 def _paired(target: Target) -> str:
     had, has = "(o.run IS NOT NULL)", "(m.run IS NOT NULL)"
     values = [f"coalesce(m.c{one.number}, o.c{one.number}) AS m{one.number}" for one in target.key_fields]
-    if target.is_packed:
+    if target.is_packed and target.runs == 1:
         values.append("o.o, m.m")
     else:
         values += (f"o.c{one.number} AS o{one.number}" for one in target.fields.values())
@@ -48,7 +51,7 @@ def _paired(target: Target) -> str:
     )
 
 
-def _composed(target: Target) -> str:
+def _composed(target: Target, *, is_stored: bool) -> str:
     """Each value has its first old and its last mistaken state. A row ``is_broken`` if others wrote one of them in between."""
     fields = list(enumerate(target.fields.values(), 1))
     row = f"PARTITION BY {', '.join(f'm{one.number}' for one in target.key_fields)}"
@@ -82,10 +85,16 @@ def _composed(target: Target) -> str:
         f"    i > 1 AND (pg_catalog.lag(has) OVER whole <> had OR had AND {breaks}) AS breaks,\n    {ends}\n"
         f"  FROM ({marked}) u WINDOW {whole}"
     )
-    values = "".join(f", o{one.number}, m{one.number}" for _, one in fields)
+    values, packing = "".join(f", o{one.number}, m{one.number}" for _, one in fields), ""
+    if target.is_packed:
+        values = "".join(f", m{one.number}" for one in target.key_fields)
+        for side in "om":
+            values += f", {side}::{target.images} AS {side}" if is_stored else f", {side}"
+            columns = "".join(f", {side}{one.number} AS c{one.number}" for _, one in fields)
+            packing += f",\n    LATERAL (SELECT 0 AS run, ''::text AS side{columns}) {side}"
     return (
         f"SELECT had, has, is_broken, {_flags(target, 'had', 'has', 'o', 'm')} AS d{values}\n"
-        f"  FROM (SELECT *, bool_or(breaks) OVER ({row}) AS is_broken FROM ({joined}) u) u WHERE i = 1"
+        f"  FROM (SELECT *, bool_or(breaks) OVER ({row}) AS is_broken FROM ({joined}) u) u{packing} WHERE i = 1"
     )
 
 

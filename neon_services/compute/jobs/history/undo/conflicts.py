@@ -15,6 +15,8 @@ from neon_services.compute.jobs.history.undo.text import literal
 
 CHANGED = "it has been changed or deleted since"
 REFERRED = "a row of {} refers to it now"
+ORPHANED = "the row of {} that it referred to does not return"
+KEY_TAKEN = "another row has its key now"
 _BETWEEN = "another transaction has written the same value between two of these"
 _ROWS_FOR_A_SCAN = 0.25  # for each page of a table; fewer rows are looked up
 _PAIRS_MAX = 2000  # rows, of which each is tested against each for an exclusion constraint
@@ -41,6 +43,7 @@ class Decision:
         """``lost_from``: a table whose deleted rows the undo does not bring back."""
         self.targets, self.sources = [one for one in targets if one.number in sources], sources
         self.is_referred: set[int] = set()  #: targets in which rows lose a value that a foreign key refers to
+        self.neighbours: set[End] = set()  #: the tables in which Postgres locks rows, to check the undo's foreign keys
         self._moving = families_with_moves(targets)
         #: By target, the columns whose wanted values are used, and those whose present ones are.
         self._wanted_used, self._present_used = defaultdict[int, set[Attribute]](set), defaultdict[int, set[Attribute]](set)
@@ -105,15 +108,16 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         is_back = all_of(f"(NOT {target.restores(one)} OR {is_still(one, 'o')})" for one in compared)
         newer = [one for one in target.attributes if one not in target.fields.values() and not one.generated]
         has_newer = any_of(f"pg_catalog.num_nonnulls(t.p{one.number}) > 0" for one in newer)
+        in_newer = f"it has a value in a column that was added since ({', '.join(one.name for one in newer)})"
         is_identity = target.touches([one for one in target.attributes if one.is_identity]) or "false"
         wanted, present = self._wanted_used[target.number], self._present_used[target.number]
         values = "".join(f", {self._wanted(target, one)} AS w{one.number}" for one in target.attributes if one in wanted)
         values += "".join(f", t.p{one.number}" for one in target.attributes if one in present)
         return f"""SELECT *, CASE WHEN is_broken THEN {literal(_BETWEEN)}
-      WHEN NOT has THEN CASE WHEN tid IS NULL THEN NULL WHEN is_back THEN '' ELSE 'another row has its key now' END
+      WHEN NOT has THEN CASE WHEN tid IS NULL THEN NULL WHEN is_back THEN '' ELSE '{KEY_TAKEN}' END
       WHEN tid IS NULL THEN CASE WHEN had OR {may_have_moved} THEN '{CHANGED}' ELSE '' END
       WHEN had AND is_back THEN '' WHEN clashes IS NOT NULL THEN '{CHANGED}'
-      WHEN NOT had AND has_newer THEN 'it has a value in a column that was added since'
+      WHEN NOT had AND has_newer THEN {literal(in_newer)}
       WHEN had AND is_identity THEN 'no UPDATE can set a GENERATED ALWAYS identity: make it BY DEFAULT first' END AS state
     FROM (SELECT u.n, t.tid, u.had, u.has, u.is_broken, u.d, {is_back} AS is_back,
       CASE WHEN u.has AND t.tid IS NOT NULL AND {any_of(is_changed.values())}
@@ -269,6 +273,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
             self._writing_at(key.child, _DUE),
         )
         if going:
+            self.neighbours.add(key.child)
             self.is_referred.update(one.number for one in self.targets if one.at(key.parent))
             # A key such as 1.0 or a citext can change and stay equal.
             stays = f"(s.t, s.n) = (p.t, p.n) AND {joined(of('p'), of('s'), key.parent_operators)}"
@@ -289,8 +294,13 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
                 f"    JOIN ({coming}) s ON {joined(of('p'), of('s'), key.parent_operators)}\n"
                 f"    WHERE CASE WHEN p.had THEN {key.acts_on_update} ELSE {key.acts_on_delete and not self.deletes_first} END"
             )
+        if wanting and key.is_full:
+            why = literal(f"its old values would violate the MATCH FULL of its foreign key to {key.parent.label}")
+            nulls = f"pg_catalog.num_nulls({', '.join(keys)})"
+            yield f"SELECT t, n, {_NOBODY}, {why}, false FROM ({wanting}) c WHERE {nulls} NOT IN (0, {len(keys)})"
         if wanting:
-            why = literal(f"the row of {key.parent.label} that it referred to does not return")
+            self.neighbours.add(key.parent)
+            why = literal(ORPHANED.format(key.parent.label))
             doubts = ["p.tid IS NULL", *["s.n IS NOT NULL"] * bool(coming), *["g.n IS NOT NULL"] * bool(going)]
             yield (
                 f"SELECT c.t, c.n, {'s.t, s.n' if coming else _NOBODY}, {why}, false FROM ({wanting}) c\n"
@@ -319,7 +329,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         for target in (one for one in self.targets if one.counts.inserted):
             inserted = f"FROM {self.sources[target.number]} u WHERE NOT had"
             if lost_from:
-                why = f"it may be the only copy of a row of {lost_from}: to delete it anyway, name the tables to undo"
+                why = f"it may be the only copy of a row of {lost_from}: to delete it anyway, name only the other tables"
                 yield f"SELECT {target.number}, n, {_NOBODY}, {literal(why)}, false {inserted}"
             key = tuple(name for name, one in target.fields.items() if one in target.key_fields)
             shared = {}

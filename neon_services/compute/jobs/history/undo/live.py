@@ -96,8 +96,14 @@ class Live:
                     await copying
                 copying = asyncio.create_task(self._copy(images.side.past, images.query(values), target.images))
         finally:
-            if copying is not None:
-                await copying
+            try:
+                if copying is not None:
+                    await copying
+            except psycopg.errors.CharacterNotInRepertoire as error:
+                raise Objection(
+                    f"nothing was undone, because {target.table.label} has damaged text ({error.diag.message_primary}):"
+                    " name the other tables"
+                ) from None
         await self._run("SET client_encoding = UTF8")
 
     async def _copy(self, source: Past, query: str, table: str) -> None:
@@ -249,6 +255,7 @@ def _explained(error: psycopg.Error, undone: int) -> str:
         reason = diag.message_primary or str(error).partition("\n")[0]
         return f"the connection to the endpoint has ended, maybe after a commit: run the undo again ({reason})"
     hint = "End the transactions that hold locks on these tables." if error.sqlstate == "55P03" else diag.message_hint
-    text = " ".join(filter(None, [f"{diag.message_primary}.".removeprefix("nothing was undone: "), diag.message_detail, hint]))
+    parts = [f"{diag.message_primary}.".removeprefix("nothing was undone: "), diag.message_detail, hint]
+    text = " ".join(filter(None, parts)).replace("\n", " ")
     state = f"{undone:,} rows are undone, and a second run goes on with the rest" if undone else "nothing was undone"
     return f"{state}: {text}"

@@ -3,10 +3,10 @@
 import itertools
 import json
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 
 from neon_services.compute.jobs.history.undo.changes import counting
-from neon_services.compute.jobs.history.undo.conflicts import CHANGED
+from neon_services.compute.jobs.history.undo.conflicts import CHANGED, KEY_TAKEN, ORPHANED
 from neon_services.compute.jobs.history.undo.plan import Plan
 from neon_services.compute.jobs.history.undo.sequences import OF_COLUMN
 from neon_services.compute.jobs.history.undo.target import Target
@@ -54,6 +54,7 @@ class Outcome:
     def __init__(self, plan: Plan) -> None:
         self._plan, self._targets = plan, {one.number: one for one in plan.targets}
         self._listed: dict[int, dict[int, tuple[str, list[str]]]] = defaultdict(dict)
+        self._reasons: dict[int, set[str | None]] = defaultdict(set)
         self._clashes: dict[int, Counter[str]] = defaultdict(Counter)
 
     @property
@@ -79,6 +80,7 @@ class Outcome:
             else:
                 columns = json.loads(clashes or "[]") if reason == CHANGED else []
                 target.counts.skipped += count
+                self._reasons[target.number].add(reason)
                 self._clashes[target.number].update(dict.fromkeys(columns, count))
                 self._listed[target.number] |= dict.fromkeys(json.loads(listed or "[]"), (reason or "", columns))
 
@@ -87,6 +89,18 @@ class Outcome:
         for number, listed in sorted(self._listed.items()):
             report.conflicts += await self._conflicts(self._targets[number], ask) if listed else []
             self._plan.notes += self._advice(self._targets[number])
+            self._plan.notes += self._advice_on_children(self._targets[number])
+
+    def _advice_on_children(self, target: Target) -> Iterator[str]:
+        """A row that an interrupted undo has restored, and that has changed since, looks like another row with its key."""
+        for key in target.rules.foreign_keys:
+            parents = (one for one in self._targets.values() if one.at(key.parent))
+            is_taken = any(KEY_TAKEN in self._reasons[one.number] for one in parents)
+            if is_taken and target.at(key.child) and ORPHANED.format(key.parent.label) in self._reasons[target.number]:
+                yield (
+                    f"rows of {target.table.label} stay deleted, because other rows of {key.parent.label} have their parents'"
+                    f" keys: if those are the parents, as after an earlier run, undo again with --table {key.child.label}"
+                )
 
     def _advice(self, target: Target) -> list[str]:
         """A column that a trigger sets at every update, such as a time, conflicts in every row that was written since."""

@@ -63,6 +63,7 @@ class Plan:
         self.targets: list[Target] = []
         self.notes: list[str] = []
         self.lost_from = ""  #: a table whose deleted rows do not return
+        self.left_out: set[int | str] = set()  #: the OIDs and labels of tables that one of the runs cannot undo
         self.sequences = Sequences()
         self._unknown_columns = {*order.columns, *order.except_columns}
 
@@ -104,6 +105,9 @@ class Plan:
         self._choose_columns(target)
         if lost := [one.name for one in then.columns if one.name not in fields]:
             self.notes.append(f"{target.table.label} has no column for the values of {', '.join(lost)}, so those do not return")
+        plain = {one.name for one in then.columns if not one.is_generated}
+        if computed := [one.name for name, one in fields.items() if one.generated and name in plain]:
+            self.notes.append(f"{target.table.label} generates {', '.join(computed)} now, so the old values do not return")
         if now is not None and then.ancestors and not now.ancestors:
             self.notes.append(f"{now.label} has been detached since, so its rows do not show in {then.ancestors[0]}")
         if new is not None and new.file != target.table.file:
@@ -177,7 +181,11 @@ class Plan:
 
     def review(self) -> None:
         """After the changes are counted. Raises Objection."""
-        self.targets = [one for one in self.targets if one.counts.total]
+        halves = [one for one in self.targets if self.left_out & {one.table.oid, one.table.label}]
+        self.lost_from = next((one.table.label for one in halves if one.counts.deleted), self.lost_from)
+        self.targets = [one for one in self.targets if one.counts.total and one not in halves]
+        if self.order.except_columns and any(one.counts.deleted for one in self.targets):
+            self.notes.append("the excepted columns stay only in updated rows: a deleted or moved row returns as it was")
         if self.order.columns:
             self.notes.append("only updates of the named columns are undone, so inserted and deleted rows stay as they are")
         for target in self.targets:

@@ -25,7 +25,8 @@ ELSE PERFORM pg_catalog.setval(s.seqrelid, last) FROM pg_sequence s, CAST({last}
 END IF;"""
 #: Those that a column owns or takes its default from, also by way of the partitioned table.
 OF_COLUMN = f"""
-SELECT s.seqrelid::regclass FROM pg_sequence s, CAST({{last}} AS bigint) last WHERE {_IS_BEHIND} AND seqincrement > 0
+SELECT (pg_catalog.pg_identify_object('pg_class'::regclass, s.seqrelid, 0)).identity
+FROM pg_sequence s, CAST({{last}} AS bigint) last WHERE {_IS_BEHIND} AND seqincrement > 0
   AND s.seqrelid IN (SELECT pg_catalog.unnest(ARRAY[pg_catalog.pg_get_serial_sequence(own, attname)::regclass::oid, refobjid])
     FROM pg_catalog.unnest({{tables}}) own JOIN pg_attribute ON (attrelid, attname) = (own::regclass, {{name}})
     LEFT JOIN pg_attrdef d ON (adrelid, adnum) = (attrelid, attnum)

@@ -40,19 +40,22 @@ SETTINGS = {
 SEARCH_PATH = "pg_catalog.concat_ws(', ', 'pg_catalog, pg_temp', nullif(pg_catalog.current_setting('search_path'), ''))"
 PLAN = "undo_plan (t int, n bigint, tid tid, action text, reason text, clashes text[])"
 _ROW_LOCKS_MAX = 10_000  # more would likely deadlock with the application, so the table is locked instead
-_WAITS_MS, _ATTEMPTS_BY_ROWS, _BATCH_WAIT_MS = (250, 250, 500, 500, 1000, 2000, 4000, 10_000), 3, 400
+_WAITS_MS, _ATTEMPTS_BY_ROWS, _BATCH_WAITS_MS = (250, 250, 500, 500, 1000, 2000, 4000, 10_000), 3, (300, 300)
 #: Postgres aborts the transaction that finds a deadlock, and each looks for one after it has waited for a second. So the undo
-#: waits long only for its first lock, and gives up on the others before then. The next attempt begins with the busy table.
+#: waits long only for its first lock, and gives up on the others before then.
 _LOCKING = """deadline := NULL;
-  FOREACH busy IN ARRAY CASE WHEN attempt > {by_rows} THEN tables ELSE ARRAY(SELECT one
-      FROM pg_catalog.unnest(tables) one WHERE one = ANY (ARRAY[{always}]::text[])) END LOOP
-    EXECUTE 'LOCK ONLY ' || busy || ' IN EXCLUSIVE MODE';
-    deadline := coalesce(deadline, clock_timestamp() + interval '0.7 s');
+  FOREACH busy IN ARRAY tables LOOP
+    EXECUTE 'LOCK ' || busy || ' IN EXCLUSIVE MODE';
+    deadline := coalesce(deadline, clock_timestamp() + least(700, waits[attempt]) * interval '1 ms');
     PERFORM set_config('lock_timeout', greatest(1, 1000 * extract(epoch FROM deadline - clock_timestamp()))::int::text, true);
   END LOOP;
-  PERFORM set_config('lock_timeout', '100', true);
-  {rows}
-  PERFORM set_config('lock_timeout', waits[attempt]::text, true);"""
+  busy := NULL;
+  PERFORM set_config('lock_timeout', (waits[attempt] / 4)::text, true);"""
+#: The next attempt begins with the table that was busy. If all were locked, a writer who waits for one of them may hold a row
+#: that the check of a foreign key needs.
+_ESCALATION = """IF busy IS NOT NULL THEN tables := pg_catalog.array_prepend(busy, pg_catalog.array_remove(tables, busy));
+  ELSIF deadline IS NOT NULL THEN tables := pg_catalog.array_cat({neighbours}, tables); END IF;
+  IF attempt = {by_rows} THEN tables := pg_catalog.array_cat(tables, {own}); END IF;"""
 _COUNTS = """(SELECT pg_catalog.jsonb_object_agg(relid, ARRAY[n_tup_ins, n_tup_upd + n_tup_del]) FROM pg_stat_xact_user_tables
       WHERE schemaname !~ '^pg_temp' AND n_tup_ins + n_tup_upd + n_tup_del > 0)"""
 _WRITTEN = f"""(SELECT key::oid AS relid, (value ->> 0)::bigint - coalesce((counts -> key ->> 0)::bigint, 0) AS added,
@@ -66,7 +69,7 @@ _ANY_REFERRING_ROW = """EXISTS (WITH steps AS (SELECT (ARRAY[{tables}]::regclass
           WHERE CASE action WHEN 'delete' THEN confdeltype ELSE confupdtype END IN ('c', 'n', 'd')
             AND (conrelid = relid OR conrelid IN (SELECT pg_partition_ancestors(relid::regclass)))))"""
 _BODY = """DECLARE waits int[] := '{{{waits}}}'; counts jsonb; done bigint; more bigint;
-tables text[] := ARRAY[{tables}]; busy text; deadline timestamptz; BEGIN
+tables text[] := {tables}; busy text; deadline timestamptz; BEGIN
 IF NOT current_setting('track_counts')::bool THEN
   RAISE 'nothing was undone: track_counts is off, so changes to other rows would go unnoticed'
     USING HINT = 'Have a superuser turn it on for this role.';
@@ -99,7 +102,7 @@ EXCEPTION WHEN lock_not_available OR deadlock_detected OR serialization_failure
     OR unique_violation OR exclusion_violation OR foreign_key_violation THEN
   -- The application can take a value or delete a parent until the table is locked.
   IF attempt = pg_catalog.cardinality(waits) OR attempt > {by_rows} AND SQLSTATE NOT IN ('55P03', '40P01') THEN RAISE; END IF;
-  tables := pg_catalog.array_remove(pg_catalog.array_prepend(busy, pg_catalog.array_remove(tables, busy)), NULL);
+  {escalation}
 END; END LOOP;
 END"""
 
@@ -107,7 +110,7 @@ END"""
 def storing(target: Target, option: str, *, in_order: bool = True) -> Iterator[str]:
     """Statements that store the changes of a table whose images are there."""
     yield f"ANALYZE {target.images} ({', '.join(['run', 'side', *(f'c{one.number}' for one in target.key_fields)])});"
-    yield f"CREATE TEMP TABLE {target.changes} {option} AS {changes_of(target, in_order=in_order)};"
+    yield f"CREATE TEMP TABLE {target.changes} {option} AS {changes_of(target, in_order=in_order, is_stored=True)};"
     yield f"CREATE UNIQUE INDEX ON {target.changes} (n); ANALYZE {target.changes} (n, had, has);"
 
 
@@ -137,7 +140,7 @@ class Step:
     decision: Decision
     may_skip: bool
     fire_triggers: bool
-    is_batch: bool = False  #: then it gives up at once if a lock is taken
+    is_batch: bool = False  #: then it gives up soon if a lock is taken
 
     def sql(self) -> str:
         targets = self.decision.targets
@@ -149,17 +152,16 @@ class Step:
             f"ALTER TABLE ONLY {label} ENABLE {'ALWAYS ' * one.is_always}{one.kind} {quoted(one.name)};"
             for label, one in switches
         )
-        locking = _LOCKING.format(
-            by_rows=_ATTEMPTS_BY_ROWS,
-            always=", ".join(labels[one.number] for one in targets if self._locks_table(one)),
-            rows="\n  ".join(line for one in targets for line in self._row_locks(one)),
-        )
+        own = [f"ONLY {one.table.label}" for one in targets]
+        locked = [name for one, name in zip(targets, own, strict=True) if self._locks_table(one)]
+        neighbours = sorted({end.relation for end in self.decision.neighbours if end.is_lockable})
         body = _BODY.format(
-            tables=", ".join(labels.values()),
-            waits=_BATCH_WAIT_MS if self.is_batch else ",".join(map(str, _WAITS_MS)),
+            tables=_array(neighbours + locked if locked and self.is_batch else locked),
+            escalation=_ESCALATION.format(neighbours=_array(neighbours), own=_array(own), by_rows=_ATTEMPTS_BY_ROWS),
+            waits=",".join(map(str, _BATCH_WAITS_MS if self.is_batch else _WAITS_MS)),
             by_rows=_ATTEMPTS_BY_ROWS,
             first="\n".join(line for one in targets for line in self._pin(one)),
-            locks="\n  ".join([locking, *disabling]),
+            locks="\n  ".join([_LOCKING, *(line for one in targets for line in self._row_locks(one)), *disabling]),
             decision=self.decision.tables(),
             may_apply="true" if self.may_skip else "NOT EXISTS (SELECT FROM undo_plan WHERE action = 'skip')",
             counts=_COUNTS,
@@ -193,7 +195,7 @@ class Step:
             )
         for one in target.types.values():
             names = NAMES.format(f"{literal(one.label)}::regtype")
-            conditions.append(f"{names} = ARRAY[{', '.join(map(literal, one.names))}]::text[]")
+            conditions.append(f"{names} = {_array(one.names)}")
         problem = literal(f"nothing was undone: the columns of {label} have changed since")
         yield f"IF NOT {all_of(conditions)} THEN\n  RAISE USING MESSAGE = {problem}, HINT = 'Ask for the undo again.';\nEND IF;"
 
@@ -219,6 +221,10 @@ class Step:
             yield (
                 ",\n      ".join(["WITH step_0 AS (SELECT)", *chain]) + f"\n    SELECT {total} INTO more; done := done + more;"
             )
+
+
+def _array(texts: list[str]) -> str:
+    return f"ARRAY[{', '.join(map(literal, texts))}]::text[]"
 
 
 def _due(target: Target, action: str) -> str:

@@ -71,8 +71,7 @@ class Target:
 
     @property
     def is_packed(self) -> bool:
-        """Changes that are composed of several runs are no images, and cannot be packed."""
-        return len(self.fields) > _UNPACKED_FIELDS_MAX and (self.runs == 1 or self.key is None)
+        return len(self.fields) > _UNPACKED_FIELDS_MAX
 
     def value(self, start: str, one: Attribute) -> str:
         """The SQL of a field. ``start`` is ``u.o`` or ``u.m`` of a change, or a prefix of plain columns like ``t.p``."""

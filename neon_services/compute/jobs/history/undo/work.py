@@ -37,6 +37,7 @@ async def add_run(
             plan.notes += await measure(difference, progress)
             if difference.count or difference.gap:
                 plan.notes.append(f"{difference.table.label} is not undone, because {why}")
+                plan.left_out |= {difference.table.oid, difference.table.label}
             if difference.result.deleted or (difference.gap and difference.most_deleted):
                 plan.lost_from = difference.table.label
     plan.notes += _omitted_children([target for _, target, _ in chosen], sides[1], pages, plan.order.tables)
