@@ -1,4 +1,5 @@
 # $(OUT)/libneon_native.so, which the services load with ctypes.  It needs no Postgres, and serves every major:
+#   threads/     a pool of threads for work that has several parts
 #   wal/         the scanner that finds where WAL records end
 #   lane/        the commit fast path of safekeepers and the walproposer
 #   pageserver/  reads of pages, and the bulk work of writing layers

@@ -6,6 +6,9 @@
  * durable: the end of the last complete record.  After a failure nothing is taken before Python has
  * collected it.
  *
+ * An append without WAL is a heartbeat, which brings the commit position.  If Python got those, it would also get the append that
+ * follows, and all timelines would wait for that sync.
+ *
  * This is what Acceptor.append_request, WalStore.write and flush, and Acceptor.flush_batch do to the same bytes, in that order.
  */
 #include <errno.h>
@@ -121,13 +124,13 @@ append_lane_take(AppendLane *lane, const uint8_t *bytes, size_t count)
 
 	if (lane->error != APPEND_FINE || lane->writes == APPEND_WRITES)
 		return 0;
-	while (count - at > APPEND_FRAME && appends < MOST_PIECES)
+	while (count - at >= APPEND_FRAME && appends < MOST_PIECES)
 	{
 		const uint8_t *append = bytes + at;
 		uint64_t	size = network_u64(append + AT_END) - end_lsn;
 
 		if (append[0] != COPY_DATA || append[AT_KIND] != APPEND || network_u32(append + AT_GENERATION) != lane->generation ||
-			network_u64(append + AT_TERM) != lane->term || network_u64(append + AT_BEGIN) != end_lsn || size == 0 ||
+			network_u64(append + AT_TERM) != lane->term || network_u64(append + AT_BEGIN) != end_lsn ||
 			size > APPEND_MOST_BYTES || network_u32(append + AT_LENGTH) != APPEND_FRAME - 1 + size ||
 			count - at < APPEND_FRAME + size || end_lsn + size > lane->plain_end)
 			break;
@@ -139,8 +142,10 @@ append_lane_take(AppendLane *lane, const uint8_t *bytes, size_t count)
 			fail(lane, APPEND_NOT_WAL);
 			return 0;
 		}
-		pieces[npieces].iov_base = (void *) (append + APPEND_FRAME);
-		pieces[npieces++].iov_len = size;
+		if (size > 0)
+			pieces[npieces++] = (struct iovec) {(void *) (append + APPEND_FRAME), size};
+		else
+			lane->lane.needs_python = 1;	/* readers hear of a heartbeat at once */
 		appends++;
 		if (network_u64(append + AT_COMMIT) > commit_lsn)
 			commit_lsn = network_u64(append + AT_COMMIT);
@@ -169,8 +174,11 @@ append_lane_take(AppendLane *lane, const uint8_t *bytes, size_t count)
 	}
 	/* the answer acknowledges no less than the last one, and nothing that was not written */
 	INVARIANT(lane->flush_lsn <= lane->scanner->record_end_lsn && lane->scanner->record_end_lsn <= end_lsn);
-	lane->sizes[lane->writes] = end_lsn - begin_lsn;
-	lane->took_ns[lane->writes++] = lane_now_ns() - began_ns;
+	if (end_lsn > begin_lsn)
+	{
+		lane->sizes[lane->writes] = end_lsn - begin_lsn;
+		lane->took_ns[lane->writes++] = lane_now_ns() - began_ns;
+	}
 	lane->write_lsn = end_lsn;
 	lane->flush_lsn = lane->scanner->record_end_lsn;
 	lane->commit_lsn = commit_lsn;

@@ -44,7 +44,7 @@ struct Lane
 	uint32_t	touched;		/* the state has changed since, or something is due: the loop lists the lane */
 	uint32_t	needs_python;	/* the wait must end, for there is something that only Python can do */
 	uint32_t	leftover;		/* Python must handle the bytes in the buffer before it receives any more */
-	uint32_t	pad;
+	uint32_t	syncs;			/* "readable" waits for a disk, and may run on another thread beside other such lanes */
 };
 
 typedef struct LaneEvent

@@ -3,6 +3,9 @@
  *
  * Invariant: an event reaches a lane only when it is one of reading alone and Python waits for nothing else on that connection
  * (waiting for room to write means that Python has bytes queued, which go first); all other events are Python's.
+ *
+ * Lanes that sync run side by side, so that no timeline waits for the syncs of all others.  Each of them uses only its own
+ * structure, socket and file, and answers after its own sync.  All have ended before the loop or Python goes on.
  */
 #include <errno.h>
 #include <stdlib.h>
@@ -14,6 +17,7 @@
 
 #include "append_lane.h"
 #include "lane.h"
+#include "pool.h"
 #include "proposer_lane.h"
 
 #define MOST_EVENTS 256
@@ -156,9 +160,11 @@ lane_touch(Lane *lane)
 {
 	if (!lane->touched && lane->loop != NULL)
 	{
-		INVARIANT(lane->loop->touched < lane->loop->lanes);
+		int			place = __atomic_fetch_add(&lane->loop->touched, 1, __ATOMIC_RELAXED);
+
+		INVARIANT(place < lane->loop->lanes);
 		lane->touched = 1;
-		lane->loop->list[lane->loop->touched++] = lane;
+		lane->loop->list[place] = lane;
 	}
 }
 
@@ -266,6 +272,64 @@ wait_for_events(int epoll_fd, struct epoll_event *events, int most, int64_t left
 	return epoll_wait(epoll_fd, events, most, left_ns < 0 ? -1 : (int) ((left_ns + NS_PER_MS - 1) / NS_PER_MS));
 }
 
+/* The event is Python's. */
+static LaneEvent
+leave(Lane *lane, int fd, uint32_t events)
+{
+	if (lane != NULL)
+	{
+		lane->granted = 0;		/* Python may receive a part of a message now */
+		if (lane->filled > 0)
+		{
+			lane->leftover = 1;
+			lane_touch(lane);
+		}
+	}
+	return (LaneEvent) {fd, events};
+}
+
+typedef struct Syncing
+{
+	Lane	   *lane;
+	LaneResult	result;
+} Syncing;
+
+static void
+run_syncing(void *all, int part)
+{
+	Syncing    *one = (Syncing *) all + part;
+
+	one->result = one->lane->readable(one->lane);
+}
+
+/* Give the events to their lanes; how many are left for Python. */
+static int
+run_ready(LaneLoop *loop, const struct epoll_event *events, int ready, LaneEvent *found)
+{
+	Syncing		syncing[MOST_EVENTS];
+	int			syncs = 0,
+				count = 0;
+
+	for (int i = 0; i < ready; i++)
+	{
+		int			fd = events[i].data.fd;
+		Watched    *watched = &loop->watched[fd];
+		Lane	   *lane = watched->lane;
+		bool		may_run = lane != NULL && lane->granted && events[i].events == EPOLLIN && watched->events == EPOLLIN;
+
+		ASSERT(lane == NULL || (lane->fd == fd && lane->loop == loop));
+		if (may_run && lane->syncs)
+			syncing[syncs++].lane = lane;
+		else if (!may_run || lane->readable(lane) != LANE_TOOK)
+			found[count++] = leave(lane, fd, events[i].events);
+	}
+	pool_run(syncs, run_syncing, syncing);
+	for (int i = 0; i < syncs; i++)
+		if (syncing[i].result != LANE_TOOK)
+			found[count++] = leave(syncing[i].lane, syncing[i].lane->fd, EPOLLIN);
+	return count;
+}
+
 /*
  * Wait until something is there for Python or the time is over (negative: wait for ever), running lanes meanwhile.  The number
  * of events found; lanes that have results, need Python or have bytes left
@@ -283,33 +347,11 @@ lane_loop_wait(LaneLoop *loop, int64_t timeout_ns, LaneEvent *found, int most)
 	{
 		int64_t		left_ns = timeout_ns == 0 ? 0 : wait_ns(until_ns, first_due(loop));
 		int			ready = wait_for_events(loop->epoll_fd, events, most, left_ns);
-		int			count = 0;
+		int			count;
 
 		if (ready < 0)
 			return errno == EINTR ? 0 : -1; /* Python has a signal to see to */
-		for (int i = 0; i < ready; i++)
-		{
-			int			fd = events[i].data.fd;
-			Watched    *watched = &loop->watched[fd];
-			Lane	   *lane = watched->lane;
-
-			ASSERT(lane == NULL || (lane->fd == fd && lane->loop == loop));
-			if (lane != NULL && lane->granted && events[i].events == EPOLLIN && watched->events == EPOLLIN &&
-				lane->readable(lane) == LANE_TOOK)
-				continue;
-			if (lane != NULL)
-			{
-				lane->granted = 0; /* Python may receive a part of a message now */
-				if (lane->filled > 0)
-				{
-					lane->leftover = 1;
-					lane_touch(lane);
-				}
-			}
-			found[count].fd = fd;
-			found[count].events = events[i].events;
-			count++;
-		}
+		count = run_ready(loop, events, ready, found);
 		if (run_due(loop) || count > 0 || timeout_ns == 0 || (until_ns >= 0 && lane_now_ns() >= until_ns))
 			return count;
 	}

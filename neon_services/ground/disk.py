@@ -14,8 +14,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, BinaryIO
 
-# makes the next WAL segments of all timelines: one thread, because the disk is the limit
-_background = ThreadPoolExecutor(max_workers=1, thread_name_prefix="disk-background")
+from neon_services.ground.cores import usable_cores
+
+# These make the next WAL segments of all timelines. A commit that needs its segment must not queue behind those of the others.
+_background = ThreadPoolExecutor(max_workers=max(2, min(8, usable_cores() // 2)), thread_name_prefix="disk-background")
 
 Views = list[memoryview | bytes]
 
@@ -137,7 +139,7 @@ class Disk:
             os.close(descriptor)
 
     def background(self, work: Callable[[], None]) -> "Future[None]":
-        """Run it on a thread that all timelines share, after what was given to it before."""
+        """Run it on one of the threads that all timelines share."""
         return _background.submit(work)
 
 

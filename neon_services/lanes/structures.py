@@ -39,7 +39,7 @@ class CLane(ctypes.Structure):
         ("touched", ctypes.c_uint32),
         ("needs_python", ctypes.c_uint32),
         ("leftover", ctypes.c_uint32),
-        ("pad", ctypes.c_uint32),
+        ("syncs", ctypes.c_uint32),
     ]
 
 

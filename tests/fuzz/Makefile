@@ -12,8 +12,8 @@ WALDEC := tests/fuzz/waldec_fuzz.c postgres_ext/waldec/*.c neon_native/wal/*.c
 
 all: $(FUZZERS)
 $(OUT)/waldec_fuzz: $(call objects,$(WALDEC))
-$(OUT)/lane_fuzz: $(call objects,tests/fuzz/lane_fuzz/*.c neon_native/lane/*.c neon_native/wal/*.c)
-$(OUT)/pagestream_fuzz: $(call objects,tests/fuzz/pagestream_fuzz.c neon_native/pageserver/*.c neon_native/wal/crc32c.c)
+$(OUT)/lane_fuzz: $(call objects,tests/fuzz/lane_fuzz/*.c neon_native/lane/*.c neon_native/threads/*.c neon_native/wal/*.c)
+$(OUT)/pagestream_fuzz: $(call objects,tests/fuzz/pagestream_fuzz.c neon_native/pageserver/*.c neon_native/threads/*.c neon_native/wal/crc32c.c)
 $(OUT)/relay_fuzz: $(call objects,tests/fuzz/relay_fuzz.c neon_native/proxy/*.c)
 $(OUT)/kept_fuzz: $(call objects,tests/fuzz/kept_fuzz.c neon_native/proxy/*.c)
 $(OUT)/inline_redo_fuzz: $(call objects,tests/fuzz/inline_redo_fuzz.c postgres_ext/inline_redo/*.c postgres_ext/waldec/record.c)

@@ -143,6 +143,7 @@ SHARDS = {
     ),
     "safekeepers": Shard(
         "safekeeper/ walproposer/ consensus/ lanes/ storage_broker/ protocols/ ground/ neon_native/lane/ neon_native/wal/"
+        " neon_native/threads/"
         f" {_COMMON} wal/ tests/*/safekeeper/ tests/integration/membership/ tests/unit/wal tests/unit/protocols/",
         [
             *_split("safekeeper", "safekeeper_crashes safekeeper_offload_postgres walproposer"),
@@ -153,7 +154,7 @@ SHARDS = {
     "storage": Shard(
         "pageserver/ storage_scrubber/ wal/ ground/ protocols/ neon_native/pageserver/ postgres_ext/*redo/ postgres_ext/waldec/"
         " tests/*/pageserver/ tests/integration/recovery/ tests/unit/ground/ tests/releases.py safekeeper/log/"
-        " control_plane/state/ local/state.py tests/fuzz/inline_redo tests/s3_store.py"
+        " neon_native/threads/ control_plane/state/ local/state.py tests/fuzz/inline_redo tests/s3_store.py"
         " tests/aging/ tests/stores/ mirror/",
         [
             Part("aging", "python -m tests.aging"),

@@ -54,6 +54,7 @@ class AppendLane(Lane):
         self.base.readable = function_address(self._library.append_lane_readable)
         self.base.due = function_address(self._library.append_lane_due)
         self._raised: BaseException | None = None
+        self.base.syncs = store.disk is REAL_DISK  # the writes to a simulated disk must keep their order
         if store.disk is not REAL_DISK:
             self._writer = WRITER(self._write)
             self.c.writer = function_address(self._writer)

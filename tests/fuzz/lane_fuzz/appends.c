@@ -63,7 +63,7 @@ write_image(int fd, const struct iovec *pieces, int count, int64_t offset, int f
 static bool
 is_next_append(const uint8_t *message, size_t size, uint64_t end_lsn)
 {
-	return size > APPEND_FRAME && message[0] == 'd' && message[5] == 'a' &&
+	return size >= APPEND_FRAME && message[0] == 'd' && message[5] == 'a' &&
 		number(message + 6, 4) == GENERATION && number(message + 10, 8) == TERM && number(message + 18, 8) == end_lsn &&
 		number(message + 26, 8) - end_lsn == size - APPEND_FRAME;
 }
@@ -116,7 +116,8 @@ static void
 check_taken(AppendRun *run, const AppendLane *before, const uint8_t *bytes, size_t consumed)
 {
 	const AppendLane *lane = &run->lane;
-	bool		fails = run->expect_not_wal || (run->expect_appends > 0 && run->fails_with != 0);
+	bool		has_wal = run->expect_write_lsn > before->write_lsn;
+	bool		fails = run->expect_not_wal || (has_wal && run->fails_with != 0);
 
 	require(consumed == (fails ? 0 : run->expect_consumed), "another number of bytes is taken than may be");
 	if (fails || consumed == 0)
@@ -141,8 +142,9 @@ check_taken(AppendRun *run, const AppendLane *before, const uint8_t *bytes, size
 			lane->commit_lsn == run->expect_commit_lsn && lane->truncate_lsn == run->expect_truncate_lsn &&
 			lane->appends == before->appends + (uint64_t) run->expect_appends, "another state than the appends say");
 	require(lane->flush_lsn <= lane->write_lsn && lane->write_lsn <= lane->plain_end, "positions out of order");
-	require(lane->writes == before->writes + 1 && lane->sizes[before->writes] == lane->write_lsn - before->write_lsn,
-			"another write than was told");
+	require(lane->writes == before->writes + has_wal, "another number of writes than was told");
+	require(has_wal ? lane->sizes[before->writes] == lane->write_lsn - before->write_lsn : lane->lane.needs_python,
+			"another write than was told, or a heartbeat of which Python does not hear");
 	require(number(lane->answer + 18, 8) == max_u64(lane->flush_lsn, lane->timeline_start_lsn),
 			"an answer with another flush_lsn");
 	require(is_same_answer(lane->answer, before->answer), "an answer that differs in more than its flush_lsn");
@@ -163,7 +165,7 @@ check_taken(AppendRun *run, const AppendLane *before, const uint8_t *bytes, size
 		lsn += size;
 		bytes += APPEND_FRAME + size;
 	}
-	require(run->written == (lane->writer != NULL), "an answer without a write");
+	require(run->written == (has_wal && lane->writer != NULL), "an answer without a write");
 	require(run->first_lsn + run->image.size == lane->write_lsn, "more or less written than was taken");
 	run->taken_bytes += lane->write_lsn - before->write_lsn;
 	seen.appends += (unsigned long) run->expect_appends;
@@ -216,7 +218,7 @@ begin_appends(AppendRun *run, const Wal *wal)
 		size_t		size = some(left < most ? left : most);
 		size_t		head = run->stream.size;
 		/* now and then one that is not this leader's, or that has no WAL */
-		uint32_t	other = one_in(100) ? 1 + below(3) : 0;
+		uint32_t	other = one_in(100) ? 1 + below(3) : one_in(20) ? 3 : 0;
 
 		if (other == 3)
 			size = 0;
@@ -366,7 +368,6 @@ settle_appends(AppendRun *run, Link *link, LaneLoop *loop)
 		return;
 	if (lane->appends > 0)
 	{
-		require(lane->writes > 0, "appends without a write");
 		lane->appends = lane->writes = 0;
 		seen.answers_unsent += lane->unsent > 0;
 		python_write(link, lane->answer + APPEND_ANSWER - lane->unsent, lane->unsent);
@@ -397,6 +398,7 @@ fuzz_append_lane(const Wal *wal)
 	begin_appends(&run, wal);
 	link_count = 0;
 	open_link(&link, loop, epoll_fd, &run.lane.lane, append_lane_readable, append_lane_due, buffers[below(5)]);
+	run.lane.lane.syncs = 1;
 	if (one_in(3))
 	{
 		run.lane.writer = NULL;

@@ -33,12 +33,12 @@ from tests.unit.safekeeper.walmaker import WalMaker
 
 
 def appends(wal: WalMaker, seed: int) -> list[AppendRequest]:
-    """The whole log in appends of random sizes, which mostly end inside of records."""
+    """The whole log in appends of random sizes, which mostly end inside of records, and heartbeats."""
     rng = random.Random(seed)
     made: list[AppendRequest] = []
     begin, commit = int(START), int(START)
     while begin < wal.end:
-        end = min(begin + rng.choice((8, 100, 5000, 30_000, 128 * 1024)), wal.end)
+        end = min(begin + rng.choice((0, 8, 100, 5000, 30_000, 128 * 1024)), wal.end)
         commit = rng.randrange(commit, begin + 1)
         made.append(AppendRequest(0, 1, Lsn(begin), Lsn(end), Lsn(commit), Lsn(START), wal.slice(begin, end)))
         begin = end
@@ -109,6 +109,14 @@ def test_one_write_and_nothing_else(tmp_path: Path) -> None:
     assert node.disk.writes == writes + 1
 
 
+def test_a_heartbeat_commits_without_a_write(tmp_path: Path) -> None:
+    wal = WalMaker(START, SEGMENT).records(3, 200)
+    node = Node(tmp_path / "node").open_lane()
+    answer, writes = node.in_c(good(wal)), node.disk.writes
+    assert node.in_c(AppendRequest(0, 1, wal.end, wal.end, wal.end, START)) == answer
+    assert (node.acceptor.commit_lsn, node.disk.writes) == (wal.end, writes)
+
+
 def good(wal: WalMaker) -> AppendRequest:
     return AppendRequest(0, 1, START, wal.end, START, START, bytes(wal.data))
 
@@ -124,7 +132,7 @@ def test_what_is_not_one_plain_append_is_left_alone(tmp_path: Path) -> None:
         "a negative length": whole[:1] + b"\xff\xff\xff\xff" + whole[5:],
         "another kind": whole[:5] + b"v" + whole[6:],
         "nothing": b"",
-        "a heartbeat": pgwire.copy_data(replace(good(wal), end_lsn=START, wal_data=b"").pack()),
+        "a heartbeat at another position": pgwire.copy_data(replace(good(wal), begin_lsn=wal.end, wal_data=b"").pack()),
         "an old term": pgwire.copy_data(replace(good(wal), term=0).pack()),
         "a new term": pgwire.copy_data(replace(good(wal), term=2).pack()),
         "another generation": pgwire.copy_data(replace(good(wal), generation=1).pack()),

@@ -436,7 +436,8 @@ def test_an_unforeseen_error_in_what_the_lane_left_spoils_nothing(tmp_path: Path
 
             monkeypatch.setattr(store._scanner, "feed", feed)
             leader.loop.set_exception_handler(lambda *_: None)
-            stream = heartbeat(position) + framed(wal, position, second) + framed(wal, second, third)
+            # The lane leaves a heartbeat of an earlier position, and with it all that follows.
+            stream = heartbeat(START) + framed(wal, position, second) + framed(wal, second, third)
             await leader.send(stream)
             with contextlib.suppress(OSError):
                 await leader.send(b"d" * len(stream))
