@@ -1,6 +1,6 @@
-"""Sessions whose bytes a thread copies without Python (neon_native/proxy/relay.c).
+"""Sessions whose bytes threads copy without Python (neon_native/proxy/relay.c).
 
-Invariant: the two channels of a session are used or closed only after the thread has said that it is done with them.
+Invariant: a session has one thread at a time. Its two channels are used or closed only after that thread is done with them.
 """
 
 import asyncio
@@ -13,10 +13,12 @@ import threading
 from collections.abc import Callable
 from ctypes import c_int, c_uint64, c_void_p
 
+from neon_services.ground.cores import usable_cores
 from neon_services.ground.libraries import bind_native
 from neon_services.proxy.relay import Opening
 from neon_services.proxy.tcp.channel import Channel
 
+_CORES_FOR_A_THREAD = 4  # the relay has a fifth to a quarter of a simple query's CPU time
 _library = bind_native(
     copier_new=(c_void_p, c_int),
     copier_ended_fd=(c_int, c_void_p),
@@ -29,20 +31,42 @@ _library = bind_native(
 )
 
 
+class _Copier:
+    """One thread. ``on_end`` is called with the number of each session that it is done with."""
+
+    def __init__(self, linger_s: float, on_end: Callable[[int], None]) -> None:
+        self._library, self._on_end = _library(), on_end
+        self.pointer = self._library.copier_new(int(linger_s * 1000))
+        if not self.pointer:
+            raise MemoryError("no memory or descriptors for copying sessions")
+        self.sessions = 0
+        self._thread = threading.Thread(target=self._library.copier_run, args=[self.pointer], name="copying", daemon=True)
+        asyncio.get_running_loop().add_reader(self._library.copier_ended_fd(self.pointer), self._take_ended)
+        self._thread.start()
+
+    def _take_ended(self) -> None:
+        number = ctypes.c_uint64()
+        while self._library.copier_next_ended(self.pointer, ctypes.byref(number)):
+            self.sessions -= 1
+            self._on_end(number.value)
+
+    async def stop(self) -> None:
+        self._library.copier_stop(self.pointer)
+        await asyncio.to_thread(self._thread.join)
+        self._take_ended()
+        asyncio.get_running_loop().remove_reader(self._library.copier_ended_fd(self.pointer))
+        self._library.copier_free(self.pointer)
+
+
 class Copying:
-    """The thread and its sessions. Raises ConfigError when the compiled library is missing."""
+    """A thread for every four cores, and their sessions. Raises ConfigError when the compiled library is missing."""
 
     def __init__(self, linger_s: float) -> None:
         """``linger_s``: how long the rest of an ended session may take to reach the other side."""
         self._library = _library()
-        self._copier = self._library.copier_new(int(linger_s * 1000))
-        if not self._copier:
-            raise MemoryError("no memory or descriptors for copying sessions")
         self._numbers = itertools.count()
         self._sessions: dict[int, tuple[tuple[Channel, Channel], Callable[[], None]]] = {}
-        self._thread = threading.Thread(target=self._library.copier_run, args=[self._copier], name="copying", daemon=True)
-        asyncio.get_running_loop().add_reader(self._library.copier_ended_fd(self._copier), self._take_ended)
-        self._thread.start()
+        self._copiers = [_Copier(linger_s, self._end) for _ in range(max(1, usable_cores() // _CORES_FOR_A_THREAD))]
 
     def begin(self, client: socket.socket, compute: socket.socket, done: Callable[[], None]) -> Callable[[], None]:
         """Copy bytes both ways from now on, on sockets that are ours now; ``done`` is called when both are closed.
@@ -59,7 +83,7 @@ class Copying:
         return self._add(*ends, None, close)
 
     async def run(self, client: Channel, compute: Channel, kept: int | None = None) -> None:
-        """Lend the channels to the thread until a side ends, or the backend of a ``kept`` session has left."""
+        """Lend the channels to a thread until a side ends, or the backend of a ``kept`` session has left."""
         returned = asyncio.Event()
         end = self._add(client, compute, kept, returned.set)
         cancelled = None
@@ -75,24 +99,22 @@ class Copying:
     def _add(self, client: Channel, compute: Channel, kept: int | None, done: Callable[[], None]) -> Callable[[], None]:
         number = next(self._numbers)
         self._sessions[number] = (client, compute), done
-        if self._library.copier_add(self._copier, number, client.pointer, compute.pointer, kept):
+        emptiest = min(self._copiers, key=lambda copier: copier.sessions)
+        if self._library.copier_add(emptiest.pointer, number, client.pointer, compute.pointer, kept):
             self._end(number)
             raise MemoryError("no memory for a session")
+        emptiest.sessions += 1
         return functools.partial(self._shut_down, number)
 
     def close_idle(self, quiet_s: float) -> None:
-        """From now on, the thread ends each session that has been idle between two transactions for so long."""
-        self._library.copier_close_idle(self._copier, int(quiet_s * 1000))
+        """From now on, end each session that has been idle between two transactions for so long."""
+        for copier in self._copiers:
+            self._library.copier_close_idle(copier.pointer, int(quiet_s * 1000))
 
     def _shut_down(self, number: int) -> None:
         ends, _ = self._sessions.get(number, ((), None))
         for end in ends:
             end.shut_down()
-
-    def _take_ended(self) -> None:
-        number = ctypes.c_uint64()
-        while self._library.copier_next_ended(self._copier, ctypes.byref(number)):
-            self._end(number.value)
 
     def _end(self, number: int) -> None:
         _, done = self._sessions.pop(number)
@@ -102,11 +124,7 @@ class Copying:
         """End all sessions."""
         for number in list(self._sessions):
             self._shut_down(number)
-        self._library.copier_stop(self._copier)
-        await asyncio.to_thread(self._thread.join)
-        self._take_ended()
-        asyncio.get_running_loop().remove_reader(self._library.copier_ended_fd(self._copier))
-        self._library.copier_free(self._copier)
+        await asyncio.gather(*(copier.stop() for copier in self._copiers))
 
 
 def take_from_loop(opening: Opening) -> socket.socket:

@@ -1,11 +1,13 @@
 """Sessions that a thread copies: how they begin on the event loop, and every way to end. (Their bytes: tests/fuzz.)"""
 
 import asyncio
+import os
 import select
 import socket
 import struct
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 
@@ -68,6 +70,24 @@ async def test_nobody_waits_for_ever_for_a_reader_that_reads_nothing() -> None:
     with pytest.raises(ConnectionError):
         await sending
     await copying.stop()
+
+
+@on_uvloop
+async def test_a_large_host_gives_each_session_to_its_emptiest_thread() -> None:
+    with mock.patch.dict(os.environ, NEON_CORES="16"):
+        loop, copying = asyncio.get_running_loop(), Copying(10)
+    sessions = [await Session().begin(copying) for _ in range(8)]
+    for session in sessions[1::4]:
+        session.abort()
+        await eventually(lambda session=session: session.ended, "the end")
+    assert [copier.sessions for copier in copying._copiers] == [2, 0, 2, 2]
+    sessions[1::4] = [await Session().begin(copying) for _ in range(2)]
+    assert [copier.sessions for copier in copying._copiers] == [2, 2, 2, 2]
+    for session in sessions:
+        await loop.sock_sendall(session.client, b"hello")
+        assert await loop.sock_recv(session.compute, 100) == b"hello"
+    await copying.stop()
+    assert all(session.ended == 1 for session in sessions)
 
 
 @on_uvloop
