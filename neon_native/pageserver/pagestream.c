@@ -2,6 +2,9 @@
  * A thread serves a connection until a request comes that it cannot answer with a page.  That request, and what follows it,
  * goes back to Python unanswered.  So the thread may wait for disk, redo helper and client.
  *
+ * If the last batch was costly, as after a bulk UPDATE, the pool's threads read parts of the next one.  Each part has its own
+ * reader and its own places in the answer, which is sent when all parts have ended.
+ *
  * Invariant: LSN and size of the relation are applied as in page_service/requests.py.
  */
 #include "pagestream.h"
@@ -9,8 +12,11 @@
 #include <errno.h>
 #include <poll.h>
 #include <string.h>
+#include <sys/param.h>
 #include <sys/socket.h>
 #include <time.h>
+
+#include "pool.h"
 
 #define FRAME_HEAD 5			/* of CopyData */
 #define GET_PAGE 2
@@ -21,10 +27,22 @@
 #define TABLESPACE_MAX 0xFFFF
 #define BUSY_WAIT_US 100
 #define SLEEPS_MAX 255
+#define PART_US 200				/* less work is not worth waking a thread */
+
+typedef struct Part
+{
+	Reader		reader;
+	Read	   *reads;
+	size_t		count;
+	uint64_t	took_us;
+} Part;
 
 typedef struct Stream
 {
-	Reader		reader;
+	Reader	   *reader;			/* of the first part, which also reads sizes */
+	Part	   *parts;
+	int			most_parts;
+	uint64_t	page_ns;		/* what a page of the last batch cost */
 	int			socket;
 	size_t		request_bytes;
 	size_t		answer_head;	/* the bytes in front of the page */
@@ -47,7 +65,7 @@ read_size(Stream *stream, const Read *page)
 	if (last->status == READ_LEFT || last->key_hi != size.key_hi || last->key_lo != size.key_lo || last->lsn != size.lsn)
 	{
 		*last = size;
-		reader_read(&stream->reader, last, 1);
+		reader_read(stream->reader, last, 1);
 		if (last->status == READ_MISSING)
 			stream->blocks = 0;
 	}
@@ -72,7 +90,7 @@ prepare(Stream *stream, const uint8_t *request, uint64_t last_record_lsn, uint64
 		return false;
 	*read = (Read) {spc << 40 | db << 8 | rel >> 24, rel << 40 | fork << 32 | block,
 	wanted < last_record_lsn ? wanted : last_record_lsn, answer + stream->answer_head, READ_LEFT};
-	if ((read->lsn != *kept_lsn && !reader_keeps(&stream->reader, read->lsn)) || !read_size(stream, read))
+	if ((read->lsn != *kept_lsn && !reader_keeps(stream->reader, read->lsn)) || !read_size(stream, read))
 		return false;
 	*kept_lsn = read->lsn;
 	if (block >= stream->blocks)
@@ -140,6 +158,33 @@ count_batch(PagestreamStatistics *statistics, size_t pages, uint64_t microsecond
 	statistics->microseconds += microseconds;
 }
 
+static void
+read_part(void *parts, int number)
+{
+	Part	   *part = (Part *) parts + number;
+	uint64_t	begun_us = now_us();
+
+	reader_read(&part->reader, part->reads, part->count);
+	part->took_us = now_us() - begun_us;
+}
+
+static void
+read_in_parts(Stream *stream, Read *reads, size_t count)
+{
+	size_t		worth = count * stream->page_ns / (1000 * PART_US),
+				parts = MIN(MIN(MAX(worth, 1), count), (size_t) stream->most_parts);
+
+	for (size_t i = 0; i < parts; i++)
+	{
+		stream->parts[i].reads = reads + count * i / parts;
+		stream->parts[i].count = count * (i + 1) / parts - count * i / parts;
+	}
+	pool_run((int) parts, read_part, stream->parts);
+	stream->page_ns = 0;
+	for (size_t i = 0; i < parts; i++)
+		stream->page_ns += 1000 * stream->parts[i].took_us / count;
+}
+
 /* Answer these requests as far as possible; how many, or -1 when the connection is broken. */
 static ssize_t
 answer_batch(Stream *stream, const uint8_t *requests, size_t count)
@@ -149,13 +194,13 @@ answer_batch(Stream *stream, const uint8_t *requests, size_t count)
 				prepared = 0,
 				done = 0;
 	uint64_t	begun_us = now_us(),
-				last_record_lsn = PUBLISHED(stream->reader.timeline->last_record_lsn),
+				last_record_lsn = PUBLISHED(stream->reader->timeline->last_record_lsn),
 				kept_lsn = UINT64_MAX;
 
 	while (prepared < count && prepare(stream, requests + prepared * stream->request_bytes, last_record_lsn, &kept_lsn,
 									   stream->answers + prepared * answer_bytes, &reads[prepared]))
 		prepared++;
-	reader_read(&stream->reader, reads, prepared);
+	read_in_parts(stream, reads, prepared);
 	while (done < prepared && reads[done].status == READ_DONE)
 		done++;
 	*stream->served += done;
@@ -235,25 +280,30 @@ serve(Stream *stream, int idle_ms, uint8_t *input, size_t filled)
 /*
  * Answer the requests in "input" and those that come through the socket, until one is not for here, none comes for idle_ms, or
  * the connection ends.  "input" has room for PAGESTREAM_INPUT_BYTES, and in the end what was received and not answered.  The
- * result is how many bytes that are, or -1 when the connection is broken.
+ * result is how many bytes that are, or -1 when the connection is broken.  Up to "most_parts" threads read one batch.
  */
 int64_t
-pagestream_serve(const Timeline *timeline, int socket, int version, int idle_ms, uint8_t *input, size_t filled,
+pagestream_serve(const Timeline *timeline, int socket, int version, int idle_ms, int most_parts, uint8_t *input, size_t filled,
 				 uint64_t *served, PagestreamStatistics *statistics)
 {
-	Stream		stream = {.socket = socket,.served = served,.statistics = statistics};
+	Stream		stream = {.most_parts = most_parts,.socket = socket,.served = served,.statistics = statistics};
 	int64_t		left = (int64_t) filled;
 
 	stream.request_bytes = FRAME_HEAD + 1 + (version >= 3 ? REQUEST_ID : 0) + FIELDS;
 	stream.answer_head = version >= 3 ? stream.request_bytes : FRAME_HEAD + 1;
-	INVARIANT(filled <= PAGESTREAM_INPUT_BYTES);
+	INVARIANT(filled <= PAGESTREAM_INPUT_BYTES && most_parts >= 1);
 	stream.answers = malloc(PAGESTREAM_BATCH * (stream.answer_head + PAGE_BYTES));
-	if (stream.answers != NULL)
+	stream.parts = calloc((size_t) most_parts, sizeof(Part));
+	if (stream.answers != NULL && stream.parts != NULL)
 	{
-		reader_begin(&stream.reader, timeline, NULL, true);
+		for (int i = 0; i < most_parts; i++)
+			reader_begin(&stream.parts[i].reader, timeline, NULL, true);
+		stream.reader = &stream.parts[0].reader;
 		left = serve(&stream, idle_ms, input, filled);
-		reader_end(&stream.reader);
+		for (int i = 0; i < most_parts; i++)
+			reader_end(&stream.parts[i].reader);
 	}
+	free(stream.parts);
 	free(stream.answers);
 	return left;
 }

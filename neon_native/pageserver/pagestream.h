@@ -19,7 +19,7 @@ typedef struct PagestreamStatistics
 	uint64_t	bounds_us[PAGESTREAM_TIME_BUCKETS]; /* upper ones, set by Python; 0 is none */
 } PagestreamStatistics;
 
-extern int64_t pagestream_serve(const Timeline *timeline, int socket, int version, int idle_ms, uint8_t *input, size_t filled,
-								uint64_t *served, PagestreamStatistics *statistics);
+extern int64_t pagestream_serve(const Timeline *timeline, int socket, int version, int idle_ms, int most_parts, uint8_t *input,
+								size_t filled, uint64_t *served, PagestreamStatistics *statistics);
 
 #endif

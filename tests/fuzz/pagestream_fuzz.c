@@ -247,7 +247,7 @@ main(int argc, char **argv)
 		check(socketpair(AF_UNIX, SOCK_STREAM, 0, ends) == 0, "no sockets");
 		check(size == 0 || write(ends[0], input, size) == (ssize_t) size, "cannot send the input");
 		shutdown(ends[0], SHUT_WR);
-		rest = pagestream_serve(&timeline, ends[1], 3, 1000, left, 0, &served, &statistics);
+		rest = pagestream_serve(&timeline, ends[1], 3, 1000, 4, left, 0, &served, &statistics);
 		close(ends[1]);
 		for (got = 0;;)
 		{

@@ -5,12 +5,14 @@ import socket
 from collections.abc import Sequence
 from ctypes import c_int, c_int64, c_size_t, c_void_p
 
+from neon_services.ground.cores import usable_cores
 from neon_services.ground.errors import NeonError
 from neon_services.ground.libraries import bind_native
 from neon_services.pageserver.read.thread_reads import ThreadReads
 
 INPUT_BYTES = 16 * 1024
 _BATCH = 32
+_PARTS_MAX = 16  # threads that read one costly batch. Half of the cores stay for other connections.
 _TIME_BUCKETS = 16
 
 
@@ -23,7 +25,7 @@ class _Statistics(ctypes.Structure):
     )
 
 
-_library = bind_native(pagestream_serve=(c_int64, c_void_p, c_int, c_int, c_int, c_void_p, c_size_t, c_void_p, c_void_p))
+_library = bind_native(pagestream_serve=(c_int64, c_void_p, c_int, c_int, c_int, c_int, c_void_p, c_size_t, c_void_p, c_void_p))
 
 
 class ThreadStream:
@@ -51,6 +53,7 @@ class ThreadStream:
             connection.fileno(),
             self._version,
             idle_ms,
+            max(1, min(_PARTS_MAX, usable_cores() // 2)),
             buffer,
             len(self._received),
             ctypes.byref(served),
