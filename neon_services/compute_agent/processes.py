@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import ctypes
 import fcntl
 import os
 import socket
@@ -11,15 +10,15 @@ from pathlib import Path
 from typing import BinaryIO
 
 from neon_services.ground.process import WatchedProcess as WatchedProcess  # release 0.2.0 has it here
+from neon_services.ground.process import name_thread
 
-_PR_SET_NAME = 15
 _MESSAGES_MAX, _MESSAGE_BYTES = 64, 2048  # a compute sends few; a superuser could send them without end
 _PAUSE_S = 1.0  # after so many
 
 
 def name_process(name: str) -> None:
     """Give this process the name that ``ps`` and ``top`` show."""
-    ctypes.CDLL(None).prctl(_PR_SET_NAME, name.encode(), 0, 0, 0)
+    name_thread(name)
 
 
 def is_locked(file: BinaryIO) -> bool:

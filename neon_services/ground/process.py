@@ -29,6 +29,7 @@ EXIT_TAKEN_OVER = 3  # the units name it, and systemd does not start the service
 _LOOK_EVERY_S = 1.0  # whether the pid file is there
 
 _PR_SET_PDEATHSIG = 1
+_PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _M_MMAP_THRESHOLD, _MMAP_THRESHOLD_BYTES = -3, 1 << 20  # a setting of glibc's mallopt, and its value
 _M_TRIM_THRESHOLD = -1
@@ -215,3 +216,8 @@ def run_service(
         return 2 if is_config else EXIT_TAKEN_OVER if isinstance(error, ClusterTakenOver) else 1
     except KeyboardInterrupt:
         return 0
+
+
+def name_thread(name: str) -> None:
+    """Give this thread the name that ``top -H`` shows. That of the main thread is the name of the process."""
+    _libc.prctl(_PR_SET_NAME, name.encode(), 0, 0, 0)

@@ -6,6 +6,7 @@ truncation or a drop: what was cut off has no base that a later read could find 
 """
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -16,7 +17,7 @@ from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.tip import TipState
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.layers.row_order import number_pairs
-from neon_services.pageserver.layers.values import IMAGE, WAL, WAL_INIT, IndexArray, U64Array, expand_ranges
+from neon_services.pageserver.layers.values import IMAGE, WAL, WAL_INIT, IndexArray, U8Array, U32Array, U64Array, expand_ranges
 from neon_services.wal.full_pages import full_pages
 from neon_services.wal.records import REF_FPI, REF_IMPLIED_VM, REF_WILL_INIT, WalBatch
 
@@ -34,20 +35,42 @@ class BlockRefs:
     tags: list[RelTag]  #: the distinct forks
     numbers: dict[RelTag, int]  #: their places in ``tags``
     group: IndexArray  #: per reference the number of its fork
-    ours: npt.NDArray[np.bool_]  #: per fork: its tablespace is stored
+    rows: "_PageRows"
 
 
-def group_refs(tip: TipState, refs: np.ndarray) -> BlockRefs:
+class _PageRows(NamedTuple):
+    """For each reference, the row that names its record."""
+
+    hi: U64Array
+    lo: U64Array
+    lsn: U64Array
+    kinds: U8Array
+    offsets: U64Array
+    lengths: U32Array
+
+
+def group_refs(batch: WalBatch) -> BlockRefs:
     """Find the distinct relation forks of a batch's references."""
+    refs = batch.refs
     if not len(refs):
-        return BlockRefs([], {}, np.empty(0, np.int64), np.empty(0, bool))
+        return BlockRefs([], {}, np.empty(0, np.int64), _page_rows(batch))
     place = refs["spc"].astype(np.uint64) << np.uint64(32) | refs["db"]
     first, group = number_pairs(place, refs["rel"].astype(np.uint64) << np.uint64(2) | (refs["fork"] & np.uint8(3)))
     rows = refs[first]
     columns = (rows[name].tolist() for name in ("spc", "db", "rel", "fork"))
     tags = [RelTag(*fields) for fields in zip(*columns, strict=True)]
-    numbers = {tag: number for number, tag in enumerate(tags)}
-    return BlockRefs(tags, numbers, group, np.array([tip.is_ours(tag.spc) for tag in tags], bool))
+    return BlockRefs(tags, {tag: number for number, tag in enumerate(tags)}, group, _page_rows(batch))
+
+
+def _page_rows(batch: WalBatch) -> _PageRows:
+    refs = batch.refs
+    hi, lo = keys.block_keys(refs["spc"], refs["db"], refs["rel"], refs["fork"], refs["blk"])
+    initialises = ((refs["flags"] & (REF_WILL_INIT | REF_FPI)) != 0) & ((refs["flags"] & REF_IMPLIED_VM) == 0)
+    record = refs["rec"].astype(np.intp)
+    offsets, lengths = (batch.records[column].take(record) for column in ("blob_off", "tot_len"))
+    lengths = (lengths + np.uint32(15)) & np.uint32(0xFFFF_FFF8)  # [u64 end_lsn][record] padded to 8
+    kinds = np.where(initialises, np.uint8(WAL_INIT), np.uint8(WAL))
+    return _PageRows(hi, lo, refs["end_lsn"].astype(np.uint64), kinds, offsets.astype(np.uint64), lengths)
 
 
 def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, first: int, last: int) -> None:
@@ -55,9 +78,10 @@ def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, first: int, la
     if first == last:
         return
     refs, group = batch.refs[first:last], blocks.group[first:last]
-    if not blocks.ours.all():
-        kept = blocks.ours[group]
-        refs, group = refs[kept], group[kept]
+    rows = [column[first:last] for column in blocks.rows]
+    ours = np.array([tip.is_ours(tag.spc) for tag in blocks.tags], bool)
+    if not ours.all():
+        refs, group, *rows = _only(ours[group], refs, group, *rows)
         if not len(refs):
             return
     implied = (refs["flags"] & REF_IMPLIED_VM) != 0
@@ -77,7 +101,7 @@ def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, first: int, la
 
     if refs["end_lsn"][0] <= tip.consistent_lsn:
         kept = ~_are_gone_from_backup(refs, sizes.take(group), tip.consistent_lsn)
-        refs, group, implied = refs[kept], group[kept], implied[kept]
+        refs, group, implied, *rows = _only(kept, refs, group, implied, *rows)
     beyond = refs["blk"] >= sizes.take(group)
     growing = np.flatnonzero(beyond & ~implied)
     growth = _grow(tip, blocks.tags, refs, group, growing, sizes) if len(growing) else None
@@ -85,8 +109,12 @@ def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, first: int, la
     if len(lost):
         keep = np.ones(len(refs), bool)
         keep[lost] = [_exists_by_then(growth, int(group[row]), row, int(refs["blk"][row])) for row in lost.tolist()]
-        refs, group, implied = refs[keep], group[keep], implied[keep]
-    _put_page_rows(tip, batch, refs, implied)
+        refs, *rows = _only(keep, refs, *rows)
+    _put_page_rows(tip, batch, refs, _PageRows(*rows))
+
+
+def _only(kept: npt.NDArray[np.bool_], *columns: np.ndarray) -> list[np.ndarray]:
+    return [column[kept] for column in columns]
 
 
 def _are_gone_from_backup(refs: np.ndarray, sizes: U64Array, consistent_lsn: Lsn) -> npt.NDArray[np.bool_]:
@@ -98,19 +126,12 @@ def _are_gone_from_backup(refs: np.ndarray, sizes: U64Array, consistent_lsn: Lsn
     return is_far & (refs["end_lsn"] <= consistent_lsn) & (refs["rmid"] != _HASH_RMID)
 
 
-def _put_page_rows(tip: TipState, batch: WalBatch, refs: np.ndarray, implied: npt.NDArray[np.bool_]) -> None:
-    hi, lo = keys.block_keys(refs["spc"], refs["db"], refs["rel"], refs["fork"], refs["blk"])
-    initialises = ((refs["flags"] & (REF_WILL_INIT | REF_FPI)) != 0) & ~implied
-    record = refs["rec"].astype(np.intp)
-    offsets, lengths = (batch.records[column].take(record) for column in ("blob_off", "tot_len"))
-    offsets = offsets.astype(np.uint64)
-    lengths = (lengths + np.uint32(15)) & np.uint32(0xFFFF_FFF8)  # [u64 end_lsn][record] padded to 8
-    kinds = np.where(initialises, np.uint8(WAL_INIT), np.uint8(WAL))
+def _put_page_rows(tip: TipState, batch: WalBatch, refs: np.ndarray, rows: _PageRows) -> None:
     whole, pages = full_pages(batch, refs)
     if pages:
-        kinds[whole], lengths[whole] = IMAGE, keys.PAGE_SIZE
-        offsets[whole] = tip.rows.add_data(pages) + np.arange(len(whole)) * keys.PAGE_SIZE
-    tip.rows.put_columns(hi, lo, refs["end_lsn"].astype(np.uint64), kinds, offsets, lengths)
+        rows.kinds[whole], rows.lengths[whole] = IMAGE, keys.PAGE_SIZE
+        rows.offsets[whole] = tip.rows.add_data(pages) + np.arange(len(whole)) * keys.PAGE_SIZE
+    tip.rows.put_columns(*rows)
 
 
 @dataclass(slots=True)

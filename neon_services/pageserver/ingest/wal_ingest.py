@@ -10,21 +10,22 @@ An error leaves the timeline at the end of an earlier record and this object use
 import asyncio
 import time
 from collections.abc import Callable
-from dataclasses import replace
+from concurrent.futures import Executor
 from typing import Any, TypeVar
 
 import numpy as np
 
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.ingest.blocks import BlockRefs, group_refs, put_blocks
+from neon_services.pageserver.ingest.blocks import put_blocks
 from neon_services.pageserver.ingest.database import DatabaseChange, change_database
 from neon_services.pageserver.ingest.records import carry_out, ends_bulk, relations_needed, shrinks_relations
 from neon_services.pageserver.ingest.rows import RowBuilder
+from neon_services.pageserver.ingest.sorted_batch import SortedBatch
 from neon_services.pageserver.ingest.tip import TipState
 from neon_services.pageserver.ingest.xact import follow_prepare, put_plain_xact_ends
 from neon_services.pageserver.keys import CHECKPOINT, RelTag, aux_file
 from neon_services.pageserver.layers.layer import run_to_end
-from neon_services.pageserver.layers.values import IndexArray, U32Array, ValueBatch
+from neon_services.pageserver.layers.values import ValueBatch
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.aux_files import BRANCHED, CLEAN_STOP, encode_aux_file
 from neon_services.protocols.interpreted_metadata import LogicalMessagePut, Prepare, SmgrCreate
@@ -32,11 +33,6 @@ from neon_services.wal.meaning import Meaning, meaning_of
 from neon_services.wal.raw_record import Record
 from neon_services.wal.record_kinds import (
     XACT,
-    are_about_more_than_pages,
-    are_dated,
-    are_page_images,
-    are_plain_xact_ends,
-    are_xact_ends_with_database,
     times_of_plain_xact_ends,
 )
 from neon_services.wal.records import WalBatch
@@ -55,48 +51,39 @@ class WalIngest:
         self._tip = TipState(timeline)
         self._loaded = False
 
-    async def ingest(self, batch: WalBatch) -> None:
+    async def ingest(self, batch: WalBatch | SortedBatch) -> None:
         """Ingest all records of a batch; the timeline's ``last_record_lsn`` is then the end of the last one.
 
         Call ``Timeline.ingest_backpressure`` before the next one.
         Raises CorruptionError for a record that makes no sense; the records before it may or may not be ingested.
         """
-        if not len(batch.records):
+        if not isinstance(batch, SortedBatch):
+            batch = await off_the_loop(len(batch.blob), SortedBatch, batch)
+        if not len(batch.batch.records):
             return
         if not self._loaded:
             await self._tip.load()
             self._loaded = True
-        work = await off_the_loop(len(batch.blob), _BatchIngest, self._timeline, self._tip, batch)
-        await work.run()
+        await _BatchIngest(self._timeline, self._tip, batch).run()
 
 
-async def off_the_loop(wal_bytes: int, work: Callable[..., T], *arguments: Any) -> T:
+async def off_the_loop(wal_bytes: int, work: Callable[..., T], *arguments: Any, threads: Executor | None = None) -> T:
     """Do bulk work on so much WAL in a thread, if that is worth the switch. It must touch nothing that readers use."""
-    return work(*arguments) if wal_bytes < _THREAD_BYTES else await run_to_end(None, work, *arguments)
-
-
-def _rows_of_new_xids(xids: U32Array, next_xid: int) -> IndexArray:
-    """The rows whose xid follows all earlier ones of the batch."""
-    rows = np.flatnonzero(xids)
-    highest = np.maximum.accumulate((xids[rows] - np.uint32(next_xid & 0xFFFF_FFFF)).view(np.int32))
-    return np.concatenate((rows[:1], rows[1:][highest[1:] > highest[:-1]]))
+    return work(*arguments) if wal_bytes < _THREAD_BYTES else await run_to_end(threads, work, *arguments)
 
 
 class _BatchIngest:
     """One batch on its way into the timeline."""
 
-    def __init__(self, timeline: Timeline, tip: TipState, batch: WalBatch) -> None:
+    def __init__(self, timeline: Timeline, tip: TipState, ahead: SortedBatch) -> None:
         self._timeline = timeline
         self._tip = tip
-        self._batch = batch
-        self._blocks: BlockRefs = group_refs(tip, batch.refs)
-        self._rare = np.flatnonzero(are_about_more_than_pages(batch.records))
-        self._rare_records = batch.records.take(self._rare)
-        self._dated = self._rare[are_dated(self._rare_records)]  # those that the clock has not seen yet
-        self._new_xids = _rows_of_new_xids(batch.records["xid"], tip.checkpoint.next_xid)  # those that have no row yet
+        self._batch, self._blocks, self._rare_records = ahead.batch, ahead.blocks, ahead.rare_records
+        self._plain, self._special = ahead.plain, ahead.special
+        self._dated = ahead.dated  # those that the clock has not seen yet
+        self._new_xids = ahead.new_xids  # those that have no row yet
         self._give_way_at = time.monotonic() + _SLICE_S
         self._blocks_done = self._plain_done = 0  # records below have their rows
-        self._plain, self._special = self._sort_out()
 
     async def run(self) -> None:
         batch, tip = self._batch, self._tip
@@ -152,15 +139,6 @@ class _BatchIngest:
         if time.monotonic() >= self._give_way_at:
             await asyncio.sleep(0)
             self._give_way_at = time.monotonic() + _SLICE_S
-
-    def _sort_out(self) -> tuple[IndexArray, IndexArray]:
-        """The commits and aborts that go in bulk, and the records that must be looked at."""
-        records = self._rare_records
-        plain = are_plain_xact_ends(records) | are_xact_ends_with_database(replace(self._batch, records=records))
-        looked_at = np.zeros(len(self._batch.records), bool)
-        looked_at[self._rare[~are_page_images(records) & ~plain]] = True
-        self._new_xids = self._new_xids[~looked_at[self._new_xids]]
-        return self._rare[plain], np.flatnonzero(looked_at)
 
     def _put_next_xids_until(self, row: int) -> None:
         """Put the checkpoint value for each transaction that begins below ``row``, in bulk."""

@@ -6,21 +6,26 @@ Invariant: bytes are handed to the decoder in stream order without a gap, and fe
 Speed: ingesting a batch costs about the same whatever its size, and a busy compute has few processors to spare. So small
 batches are ingested at most every ``GATHER_S``, unless somebody waits for an LSN above ``last_record_lsn`` or asks for the
 latest one. Our safekeeper gathers WAL, too, and sends what it has soon after it gets feedback, which follows every batch.
+Under a backlog a thread decodes the next batch while this one is ingested. Only the connection's own task ingests, in order.
 """
 
 import asyncio
 import contextlib
 import logging
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from prometheus_client import Counter
 
 from neon_services.ground.auth import NO_TOKEN, TokenSource
+from neon_services.ground.cores import usable_cores
 from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.lsn import INVALID_LSN, MAX_LSN, Lsn, align_lsn, format_lsn, skip_page_header
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.pgtime import to_postgres_us
+from neon_services.ground.process import name_thread
 from neon_services.ground.tls import ClientTls
+from neon_services.pageserver.ingest.sorted_batch import SortedBatch
 from neon_services.pageserver.ingest.wal_ingest import WalIngest, off_the_loop
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout, LsnWaiters
 from neon_services.pageserver.timeline.timeline import Timeline
@@ -42,6 +47,7 @@ GATHER_S = 0.2  # the shortest time between two batches smaller than GATHER_BYTE
 GATHER_BYTES = CHUNK_BYTES
 SEND_AFTER_FEEDBACK_S = 0.02  # twice the time within which our safekeeper sends what it has gathered after feedback
 
+_DECODERS = ThreadPoolExecutor(max(2, usable_cores() // 2), "decode", initializer=name_thread, initargs=("decode",))
 _RECEIVED_BYTES = Counter("pageserver_wal_ingest_bytes_received", "Bytes of WAL received")
 _RECEIVED_RECORDS = Counter("pageserver_wal_ingest_records_received", "WAL records decoded")
 
@@ -77,6 +83,7 @@ class WalConnection:
         # everything up to here went through the decoder; last_record_lsn may be lower, in front of an incomplete record
         self._ingested = LsnWaiters(INVALID_LSN, on_wait=self._due.set)
         self._ingested_at = -GATHER_S
+        self._chunk_bytes = CHUNK_BYTES
         self._ended = False
         self._reply_wanted = False
         self._client: pgclient.PgClient | None = None
@@ -200,12 +207,12 @@ class WalConnection:
     async def _ingest_all(self, client: pgclient.PgClient, start: Lsn, end: "asyncio.Task[None]") -> None:
         decoder = WalDecoder(start, self._timeline.pg_version, blank_headers=True)
         ingest = WalIngest(self._timeline)
-        chunk_bytes = CHUNK_BYTES
+        ahead: asyncio.Task[tuple[SortedBatch, Lsn]] | None = None
         self._timeline.wal_source = self
         try:
             self._send_feedback(client)
             while True:
-                if not self._buffer:
+                if ahead is None and not self._buffer:
                     if self._reply_wanted:
                         self._send_feedback(client)
                     if self._ended:
@@ -214,26 +221,39 @@ class WalConnection:
                     self._wake.clear()
                     await self._wake.wait()
                     continue
-                await self._gather()
-                size, began_at = min(len(self._buffer), chunk_bytes), time.monotonic()
-                _RECEIVED_BYTES.inc(size)
-                batch = await off_the_loop(size, decoder.feed, *self._buffer.take(size))
-                chunk_bytes = _LARGE_CHUNK_BYTES if size >= _LARGE_RECORD_BYTES * len(batch.records) else CHUNK_BYTES
-                if len(batch.records):
-                    await ingest.ingest(batch)
-                    _RECEIVED_RECORDS.inc(len(batch.records))
+                if ahead is None:
+                    await self._gather()
+                began_at = time.monotonic()
+                decoded, done_lsn = await (ahead or self._decode(decoder))
+                has_backlog = len(self._buffer) >= GATHER_BYTES
+                ahead = asyncio.create_task(self._decode(decoder), name="decode WAL ahead") if has_backlog else None
+                if records := len(decoded.batch.records):
+                    await ingest.ingest(decoded)
+                    _RECEIVED_RECORDS.inc(records)
                     self.progressed = True
                 self._ingested_at = time.monotonic()
-                done_lsn = Lsn(self._received_lsn - len(self._buffer))
                 self._ingested.advance(done_lsn)
                 self._timeline.wal_taken_in(done_lsn)
                 self._send_feedback(client)
-                self._resume(client)
+                self._resume(client, done_lsn)
                 await self._timeline.ingest_backpressure()
                 if slowdown := level0_slowdown(self._timeline):
                     await asyncio.sleep(min(slowdown * (self._ingested_at - began_at), _PAUSE_MAX_S))
         finally:
+            if ahead is not None:  # its thread must be done with the decoder
+                ahead.cancel()
+                await asyncio.gather(ahead, return_exceptions=True)
             decoder.close()
+
+    async def _decode(self, decoder: WalDecoder) -> tuple[SortedBatch, Lsn]:
+        """Take the next chunk from the buffer. Returns also where it ends."""
+        size = min(len(self._buffer), self._chunk_bytes)
+        _RECEIVED_BYTES.inc(size)
+        pieces = self._buffer.take(size)
+        end_lsn = Lsn(self._received_lsn - len(self._buffer))
+        decoded = await off_the_loop(size, lambda: SortedBatch(decoder.feed(*pieces)), threads=_DECODERS)
+        self._chunk_bytes = _LARGE_CHUNK_BYTES if size >= _LARGE_RECORD_BYTES * len(decoded.batch.records) else CHUNK_BYTES
+        return decoded, end_lsn
 
     def _is_awaited(self) -> bool:
         return self._timeline.has_lsn_waiters or self._ingested.waiting
@@ -252,10 +272,11 @@ class WalConnection:
         finally:
             timer.cancel()
 
-    def _resume(self, client: pgclient.PgClient) -> None:
+    def _resume(self, client: pgclient.PgClient, done_lsn: Lsn) -> None:
+        """The chunk that is decoded ahead counts as part of the buffer."""
         if (
             self.view.is_paused
-            and len(self._buffer) < BUFFER_HIGH_BYTES // 2
+            and self._received_lsn - done_lsn < BUFFER_HIGH_BYTES // 2
             and client.transport is not None
             and not client.closed
         ):

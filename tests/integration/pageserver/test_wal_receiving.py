@@ -197,6 +197,38 @@ async def test_damaged_wal_stops_at_the_damage_and_is_retried(timeline: Timeline
         await eventually(lambda: timeline.last_record_lsn == ends[-1], "the rest after the repair", 20)
 
 
+async def test_a_backlog_is_decoded_ahead_and_only_what_is_ingested_counts(timeline, monkeypatch):
+    start, wal, ends = make_wal(timeline, 5000)
+    damaged, decoded, backlog = bytearray(wal), [], asyncio.Event()
+    damaged[ends[-10] - start + 100] ^= 0xFF
+    ingest, decode = WalIngest.ingest, wal_connection.WalConnection._decode
+
+    async def noted_decode(connection, decoder):
+        await backlog.wait()
+        decoded.append(await decode(connection, decoder))
+        return decoded[-1]
+
+    async def slow_ingest(self, batch):
+        if batch is decoded[0][0]:
+            await eventually(lambda: len(decoded) == 2, "the second batch, while the first is being ingested")
+        assert timeline.wal_source._ingested.lsn < int(batch.batch.records["end_lsn"][0])
+        await ingest(self, batch)
+
+    monkeypatch.setattr(WalIngest, "ingest", slow_ingest)
+    monkeypatch.setattr(wal_connection.WalConnection, "_decode", noted_decode)
+    broker, safekeeper = FakeBroker(), FakeSafekeeper(start, bytes(damaged))
+    async with receiving(timeline, broker, safekeeper) as receiver:
+        broker.announce(1, safekeeper.server.port, safekeeper.end)
+        await safekeeper.delivered(safekeeper.end)
+        backlog.set()
+        await eventually(lambda: len(safekeeper.starts) > 1, "a second connection, after the damage")
+        assert ends[4000] < timeline.last_record_lsn <= ends[-10], receiver.status
+        assert safekeeper.starts[1] > ends[4000], "the batch before the damaged one was ingested"
+        safekeeper.wal = wal
+        broker.announce(1, safekeeper.server.port, safekeeper.end)
+        await eventually(lambda: timeline.last_record_lsn == ends[-1], "the rest after the repair")
+
+
 async def test_an_idle_safekeeper_is_asked_for_when_somebody_waits(timeline: Timeline, monkeypatch: pytest.MonkeyPatch) -> None:
     start, wal, ends = make_wal(timeline, 3)
     broker, safekeeper = FakeBroker(), FakeSafekeeper(start, wal)
