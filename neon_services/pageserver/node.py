@@ -17,6 +17,7 @@ from typing import Any
 
 from aiohttp import web
 
+from neon_services.ground.cores import usable_cores
 from neon_services.ground.disk_gate import serve_from_disk
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import ApiError
@@ -29,11 +30,12 @@ from neon_services.ground.remote_storage import open_remote_storage
 from neon_services.ground.supervision import supervise
 from neon_services.pageserver import keys
 from neon_services.pageserver.api.http_api import ManagementApi
-from neon_services.pageserver.compaction.compact_and_gc import steps_of_a_timeline
+from neon_services.pageserver.compaction.compact_and_gc import steps_of_a_timeline, timelines_at_once
 from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.memory import LayerMemory
+from neon_services.pageserver.layers.read_ahead import Chunks
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import SPARSE_FIELD1
@@ -43,7 +45,7 @@ from neon_services.pageserver.maintenance.deletion_marks import sweep_deletion_m
 from neon_services.pageserver.maintenance.eviction import evict_when_due
 from neon_services.pageserver.maintenance.presence import PresenceCheck
 from neon_services.pageserver.maintenance.retired_layers import release_retired_layers
-from neon_services.pageserver.maintenance.scheduler import STEPS_AT_ONCE, Housekeeper
+from neon_services.pageserver.maintenance.scheduler import Housekeeper
 from neon_services.pageserver.maintenance.scrubber import Pace, Scrubber
 from neon_services.pageserver.maintenance.stalls import Stalls
 from neon_services.pageserver.metrics import EngineCollector
@@ -67,8 +69,9 @@ from neon_services.wal.redo_for_threads import ThreadRedoPools
 log = logging.getLogger(__name__)
 
 _BOOTSTRAPS_AT_ONCE = 4  # each takes memory, and threads that attachments need
-_LAYER_THREADS = 4
-_WRITER_THREADS = LAYERS_AT_A_TIME + 1  # the flushes of one timeline do not take all
+_LAYER_THREADS = max(4, usable_cores() // 2)
+_WRITER_THREADS = max(LAYERS_AT_A_TIME + 1, usable_cores() // 2)  # the flushes of one timeline do not take all
+_READ_AHEAD_REQUESTS = max(4, min(16, usable_cores() // 2))
 _WRITER_NICENESS = 10  # on Linux, of the calling thread alone: reads and ingest go first
 _REDO_HELPERS = 2  # per tenant; started when first needed
 _THREAD_REDO_TIMEOUT_S = 5.0  # then the pages go to the event loop's helpers, which get all of wal_redo_timeout
@@ -111,12 +114,13 @@ class PageserverNode:
             ThreadPoolExecutor(
                 _WRITER_THREADS, thread_name_prefix="layer-writers", initializer=os.nice, initargs=(_WRITER_NICENESS,)
             ),
-            ThreadPoolExecutor(STEPS_AT_ONCE * steps_of_a_timeline(), thread_name_prefix="layer-rewriter"),
+            ThreadPoolExecutor(timelines_at_once() * steps_of_a_timeline(), thread_name_prefix="layer-rewriter"),
             self.remote,
             not settings.no_sync,
             memory=LayerMemory(settings.layer_memory_bytes),
             descriptors=LruCache(resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2),  # the others are for connections
             thread_resources=self._thread_resources,
+            read_ahead=Chunks(_READ_AHEAD_REQUESTS),
         )
         self._redo_pools = TenantPools(
             lambda major: RedoPool(self._pg_bin_dir(major), major, _REDO_HELPERS, settings.wal_redo_timeout_s)

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from neon_services.ground.cores import usable_cores
 from neon_services.ground.errors import CorruptionError, NeonError
@@ -25,22 +25,31 @@ from neon_services.pageserver.compaction.worker import SpareWorker
 from neon_services.pageserver.layers import merge
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment, local_copies, run_to_end
 from neon_services.pageserver.layers.names import LayerName
+from neon_services.pageserver.layers.rows import Rows
 from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
 from neon_services.pageserver.timeline.page_images import make_images
 from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 _OWN_PROCESS_BYTES = 8 << 20  # starting a process costs more than merging less
 #: Each restore adds an ancestor that reads pass through. At every so many, images of all that is inherited end the search.
 DEPTH_MAX = 32
 _REMOVED_AT_ONCE = 20  # layers, for which the event loop stands still
+_PARTS_OF_A_TARGET = 8  # a part of a merge has at least an eighth of compaction_target_size
 _spare_worker = SpareWorker()
 
 
 def steps_of_a_timeline() -> int:
     """Return how many steps of one timeline run at once. Each merge needs memory."""
     return max(1, min(4, usable_cores() // 4))
+
+
+def timelines_at_once() -> int:
+    """Return how many timelines are compacted at once."""
+    return max(2, min(8, usable_cores() // 8))
 
 
 async def maintain(timeline: Timeline, without_images: set[int] | None = None) -> bool:
@@ -121,17 +130,25 @@ async def _next_step(without_images: set[int], timeline: Timeline) -> bool:
     if not steps:
         return False
     now = [steps.popleft() for _ in range(min(len(steps), steps_of_a_timeline()))]
-    for outcome in await asyncio.gather(*(_carry_out(timeline, x, without_images) for x in now), return_exceptions=True):
-        if outcome is not None:
-            raise outcome
+    await _side_by_side(_carry_out(timeline, step, without_images, steps_of_a_timeline() // len(now)) for step in now)
     timeline.planned_steps = steps
     return True
 
 
-async def _carry_out(timeline: Timeline, step: Step, without_images: set[int]) -> None:
+async def _side_by_side(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Raise the first failure only when all have ended, so that nothing still writes when the caller cleans up."""
+    results = []
+    for outcome in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+        results.append(outcome)
+    return results
+
+
+async def _carry_out(timeline: Timeline, step: Step, without_images: set[int], workers: int) -> None:
     try:
         if isinstance(step, MergeLayers):
-            await _merge(timeline, step)
+            await _merge(timeline, step, workers)
             books_of(timeline).failing.difference_update(step.sources)
         else:
             images = await write_images(timeline, step.key_start, step.key_end, step.lsn, step.source_bytes)
@@ -175,15 +192,16 @@ def _runner(environment: LayerEnvironment, size: int) -> Iterator[Callable[..., 
         yield partial(run_to_end, environment.rewriters, worker.call, give_up=worker.give_up)
 
 
-async def _merge(timeline: Timeline, step: MergeLayers) -> None:
+async def _merge(timeline: Timeline, step: MergeLayers, workers: int = 1) -> None:
+    """One verification and one replacement cover the parts of all workers."""
     started = time.monotonic()
     layer_map = timeline.layer_map
     sources = [layer_map.view.layers[name] for name in step.sources]
     try:
         async with local_copies(sources):
-            directories = [(await layer.file()).directory for layer in sources if step.widths]
-            blocks = (keys for one in directories for keys in zip(one.first_key, one.last_key, strict=True))
-            written = await _write_merged(timeline, sources, step, blocks)
+            directories = [(await layer.file()).directory for layer in sources if step.widths or workers > 1]
+            blocks = [keys for one in directories for keys in zip(one.first_key, one.last_key, strict=True)]
+            written = await _write_merged(timeline, sources, step, blocks, workers)
             await timeline.verify_and_replace(add=[layer_map.written(name, size) for name, size in written], remove=sources)
     except CorruptionError:
         for layer in sources:
@@ -194,19 +212,24 @@ async def _merge(timeline: Timeline, step: MergeLayers) -> None:
 
 
 async def _write_merged(
-    timeline: Timeline, sources: list[Layer], step: MergeLayers, blocks: Iterable[tuple[int, int]]
+    timeline: Timeline, sources: list[Layer], step: MergeLayers, blocks: list[tuple[int, int]], workers: int
 ) -> list[tuple[LayerName, int]]:
     layer_map, environment, edges = timeline.layer_map, timeline.layer_map.environment, step.edges
     if step.widths:
         edges = await run_to_end(environment.writers, step.grouped, max(2, timeline.conf.integer("compaction_fanout")), blocks)
     files = tuple((layer.path, layer.name) for layer in sources)
     work = merge.Merge(files, edges, layer_map.directory, layer_map.owner, environment.sync, environment.disk)
+    size = sum(layer.file_size for layer in sources)
+    workers = min(workers, size * _PARTS_OF_A_TARGET // max(1, timeline.conf.integer("compaction_target_size")))
+    parts = work.divided(workers, (first for first, _ in blocks)) if workers > 1 else [work]
     try:
-        with _runner(environment, sum(layer.file_size for layer in sources)) as run:
-            long = await run(merge.find_long_histories, work)
-            images = await make_images(timeline, long, Lsn(step.sources[-1].lsn_end - 1))
-            written: list[tuple[LayerName, int]] = await run(merge.carry_out, work, images)
+        with contextlib.ExitStack() as stack:
+            runs = [(stack.enter_context(_runner(environment, size)), part) for part in parts]
+            long = await _side_by_side(run(merge.all_long_histories, part) for run, part in runs)
+            chosen = merge.worth_an_image(Rows.concatenate(long))
+            images = await make_images(timeline, chosen, Lsn(step.sources[-1].lsn_end - 1))
+            written = await _side_by_side(run(merge.carry_out, part, images) for run, part in runs)
     except BaseException:
         merge.clean_up(work)
         raise
-    return written
+    return [layer for layers in written for layer in layers]

@@ -101,37 +101,36 @@ class Worker:
 
 
 class SpareWorker:
-    """Keeps the process of one merge for the next: its imports take as long as a small merge. Used on the event loop only."""
+    """Keeps the processes of merges for the next ones: their imports take as long as a small merge. For the event loop only."""
 
     def __init__(self, keep_s: float = _KEEP_S) -> None:
         self._keep_s = keep_s
-        self._spare: tuple[Worker, asyncio.TimerHandle] | None = None
+        self._spare: dict[Worker, asyncio.TimerHandle] = {}
 
     @contextlib.contextmanager
     def lent(self, precedence: object = None) -> Iterator[Worker]:
         """A worker for the caller alone. After a failure its process ends."""
-        if self._spare is not None and not self._spare[0].runs_under():
-            self.close()
-        worker = self._take() or Worker(reuse=True)
+        worker = Worker(reuse=True)
+        if self._spare:
+            worker, timer = self._spare.popitem()
+            timer.cancel()
+            if not worker.runs_under():
+                worker.close()  # its next call starts a new process
         try:
             yield worker
         except BaseException:
             worker.close()
             raise
-        self.close()
-        self._spare = worker, asyncio.get_running_loop().call_later(self._keep_s, self.close)
+        self._spare[worker] = asyncio.get_running_loop().call_later(self._keep_s, self._end, worker)
 
-    def _take(self) -> Worker | None:
-        if self._spare is None:
-            return None
-        (worker, timer), self._spare = self._spare, None
-        timer.cancel()
-        return worker
+    def _end(self, worker: Worker) -> None:
+        self._spare.pop(worker).cancel()
+        worker.close()
 
     def close(self) -> None:
-        """End the process that waits, if there is one."""
-        if (worker := self._take()) is not None:
-            worker.close()
+        """End the processes that wait."""
+        for worker in list(self._spare):
+            self._end(worker)
 
 
 def _start() -> subprocess.Popen[bytes]:

@@ -7,7 +7,7 @@ import numpy as np
 
 from neon_services.pageserver.layers.merge_order import MergedLayers
 from neon_services.pageserver.layers.rows import RECORDS_PER_IMAGE, Rows
-from neon_services.pageserver.layers.values import IMAGE, IS_BASE, WAL, IndexArray
+from neon_services.pageserver.layers.values import IMAGE, IS_BASE, WAL
 
 
 def _summed(rows: Rows) -> Rows:
@@ -30,15 +30,14 @@ class Histories(MergedLayers):
         rows.length = np.ones(len(rows), np.uint32)
         return _summed(rows)
 
-    def long(self, start: int, end: int) -> tuple[Rows, IndexArray]:
-        """The last row of each key with a long history, and how many records that has."""
+    def long(self, start: int, end: int) -> Rows:
+        """The last row of each key with a long history. Its ``length`` is the number of rows, with the base."""
         found, unfinished = [], Rows.none()
         for more in self.rows(start, end):
             sums = _summed(Rows.concatenate([unfinished, more]))
             whole, unfinished = sums.take(slice(-1)), sums.take(slice(-1, None))
             found.append(_only_long(whole))
-        long = Rows.concatenate([*found, _only_long(unfinished)])
-        return long, long.length.astype(np.int64) - 1
+        return Rows.concatenate([*found, _only_long(unfinished)])
 
 
 def _only_long(sums: Rows) -> Rows:

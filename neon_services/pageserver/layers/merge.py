@@ -8,8 +8,12 @@ Everything here blocks and runs in a process of its own. Memory is bounded, also
 """
 
 import itertools
-from dataclasses import dataclass
+from bisect import bisect_left
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from pathlib import Path
+
+import numpy as np
 
 from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.pageserver.layers.delta import with_images
@@ -36,15 +40,37 @@ class Merge:
     owner: LayerOwner
     sync: bool = True
     disk: Disk = REAL_DISK
+    is_part: bool = False  #: other parts have the keys outside its edges
 
     def __post_init__(self) -> None:
-        assert all(self.edges[0] <= name.key_start and name.key_end <= self.edges[-1] for _, name in self.sources), "rows lost"
+        has_all = all(self.edges[0] <= name.key_start and name.key_end <= self.edges[-1] for _, name in self.sources)
+        assert has_all or self.is_part, "rows lost"
+
+    def divided(self, count: int, first_keys: Iterable[int]) -> list["Merge"]:
+        """Cut it at its edges into at most so many parts with similar work. ``first_keys`` are those of the index blocks."""
+        keys = sorted(first_keys)
+        below = [bisect_left(keys, edge) for edge in self.edges]
+
+        def nearest(blocks: float) -> int:
+            return min(range(len(below)), key=lambda at: abs(below[at] - blocks))
+
+        cuts = (nearest(len(keys) * part / count) for part in range(1, count))
+        bounds = sorted({0, *(at for at in cuts if 0 < below[at] < len(keys)), len(below) - 1})
+        return [replace(self, edges=self.edges[first : last + 1], is_part=True) for first, last in itertools.pairwise(bounds)]
 
 
 def find_long_histories(merge: Merge) -> Rows:
     """The last rows of the keys that should get an image in the new layers."""
-    long, records = Histories(_open(merge)).long(merge.edges[0], merge.edges[-1])
-    return long.take(longest(records, IMAGES_MAX, bulk=IMAGES_MAX))
+    return worth_an_image(all_long_histories(merge))
+
+
+def all_long_histories(merge: Merge) -> Rows:
+    return Histories(_open(merge)).long(merge.edges[0], merge.edges[-1])
+
+
+def worth_an_image(long: Rows) -> Rows:
+    """Choose among the long histories of a whole merge, so that the choice does not depend on its parts."""
+    return long.take(longest(long.length.astype(np.int64) - 1, IMAGES_MAX, bulk=IMAGES_MAX))
 
 
 def carry_out(merge: Merge, images: ValueBatch) -> list[tuple[LayerName, int]]:

@@ -18,8 +18,6 @@ from neon_services.pageserver.layers.lru_cache import LruCache
 
 log = logging.getLogger(__name__)
 
-REQUESTS_MAX = 4  #: of the process at a time: half of the bucket's reading threads by default
-_CHUNKS_KEPT = 16  # by the process
 _CHUNKS_AHEAD = 4  # of one stream
 _STREAMS = 8  # of one layer: its index and its data, for several scans
 _READS_MIN = 3
@@ -28,8 +26,9 @@ _READS_MIN = 3
 class Chunks:
     """What has been read ahead, or is on its way. One for the process."""
 
-    def __init__(self) -> None:
-        self.tasks = LruCache(_CHUNKS_KEPT)
+    def __init__(self, requests_max: int = 4) -> None:
+        self.requests_max = requests_max  #: at a time
+        self.tasks = LruCache(requests_max * _CHUNKS_AHEAD)
         self.running: set[asyncio.Task[bytes | None]] = set()
 
 
@@ -82,7 +81,7 @@ class ReadAhead:
         if stream.reads >= _READS_MIN:
             until = min(self._size, end + min(4 * (end - stream.first), _CHUNKS_AHEAD * self._chunk_bytes))
             for number in range(max(stream.next_chunk, end // self._chunk_bytes), (until - 1) // self._chunk_bytes + 1):
-                if len(self._chunks.running) >= REQUESTS_MAX:
+                if len(self._chunks.running) >= self._chunks.requests_max:
                     break
                 self._request(number)
                 stream.next_chunk = number + 1

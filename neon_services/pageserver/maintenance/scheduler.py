@@ -12,13 +12,12 @@ from dataclasses import dataclass, field
 
 from neon_services.ground import backoff
 from neon_services.ground.supervision import report_failure
-from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
+from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain, timelines_at_once
 from neon_services.pageserver.compaction.plan import RECORDS_READ_MIN
 from neon_services.pageserver.maintenance.orphans import delete_unnamed_objects
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.timeline.timeline import Timeline
 
-STEPS_AT_ONCE = 2  # each merge needs memory
 _SLOW_STEP_S = 10.0
 _LOOK_INTERVAL_S = 1.0
 _LOOKS_PER_INTERVAL = 100  # at timelines that sleep
@@ -96,7 +95,7 @@ class Housekeeper:
         for tenant, timeline in sorted(due, key=lambda x: -x[1].layer_map.view.level0_count):
             if timeline not in self._steps:
                 self._steps[timeline] = asyncio.create_task(self._look_at(tenant, timeline, self._cares[timeline]))
-                if len(self._steps) == STEPS_AT_ONCE:
+                if len(self._steps) >= timelines_at_once():
                     busy |= await self._await_a_step(None)
                 if timeline in self._steps:
                     busy |= await self._await_a_step(_SLOW_STEP_S)

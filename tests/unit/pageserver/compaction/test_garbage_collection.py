@@ -65,6 +65,32 @@ async def test_a_merge_that_hangs_does_not_keep_a_timeline_from_stopping(tmp_pat
     assert not [*directory.glob("*.___temp")]
 
 
+async def test_a_merge_in_parts_replaces_all_of_its_sources_or_nothing(tmp_path, monkeypatch):
+    monkeypatch.setenv("NEON_CORES", "32")
+    monkeypatch.setattr("neon_services.pageserver.layers.format.INDEX_BLOCK_ROWS", 1)
+    engine, parts, carry_out = Engine(tmp_path, node_conf=CONF | {"compaction_target_size": 1024}), [], merge.carry_out
+    main = await (await engine.attach(new_shard())).create_timeline(TimelineId.generate(), pg_version=15)
+    for _ in range(3):
+        put(main, (1 << 120) + 1, b"beyond the relations", IMAGE)
+        await flushed(main, b"x")
+
+    def fail_first_part_once(part, images):
+        parts.append(part)
+        written = carry_out(part, images)
+        if part.edges[0] == 0 and len(parts) <= 2:
+            raise OSError("no space")
+        return written
+
+    monkeypatch.setattr(merge, "carry_out", fail_first_part_once)
+    before = sorted(main.layer_map.directory.iterdir())
+    with pytest.raises(OSError, match="no space"):
+        await maintain(main)
+    assert len(parts) == 2 and sorted(main.layer_map.directory.iterdir()) == before
+    assert await maintain(main) and main.layer_map.view.level0_count == 0 and len(parts) == 4
+    assert await main.get(*split_key((1 << 120) + 1), main.last_record_lsn) == b"beyond the relations"
+    await engine.crash()
+
+
 async def test_forgetting_does_not_read_the_layers_of_an_idle_timeline(tmp_path: Path):
     engine = Engine(tmp_path, node_conf=CONF)
     main = await (await engine.attach(new_shard())).create_timeline(TimelineId.generate(), pg_version=15)

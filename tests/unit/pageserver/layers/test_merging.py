@@ -94,6 +94,27 @@ def test_all_rows_come_in_order(seed: int, tmp_path: Path, monkeypatch: pytest.M
     found = [row for name, _ in written for row in read_layer(tmp_path / name.local(1), name, owner)]
     assert found == sorted(everything + pages, key=lambda row: row[:2])
 
+    if len(edges) == 2:
+        return  # there is nothing to divide, and the new layer may have replaced its only source
+    merge.clean_up(work)
+    parts = work.divided(rng.randint(2, 4), [key for key, *_ in everything])
+    assert merge.worth_an_image(Rows.concatenate([*map(merge.all_long_histories, parts)])).lsn.tolist() == long.lsn.tolist()
+    assert [layer for part in parts for layer in merge.carry_out(part, batch_of(pages))] == written
+    assert [row for name, _ in written for row in read_layer(tmp_path / name.local(1), name, owner)] == found
+
+
+@pytest.mark.parametrize(
+    ("keys", "edges"),
+    [
+        (range(80), [(0, 10, 20), (20, 30, 40), (40, 50, 60), (60, 70, 80)]),
+        ([*range(20), *[75] * 60], [(0, 10, 20), (20, 30, 40, 50, 60, 70, 80)]),
+        ([35] * 80, [(0, 10, 20, 30, 40, 50, 60, 70, 80)]),
+    ],
+)
+def test_a_merge_is_divided_at_its_edges_by_its_work(tmp_path, keys, edges):
+    work = merge.Merge((), tuple(range(0, 90, 10)), tmp_path, LayerOwner(new_shard(), TimelineId.generate(), 1))
+    assert [part.edges for part in work.divided(4, keys)] == edges
+
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_flush_puts_images_behind_their_records(seed, tmp_path, monkeypatch):
