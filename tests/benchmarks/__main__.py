@@ -9,6 +9,9 @@ import time
 
 _RUN = {
     "commit": "--commits 5000",
+    "ceilings": "--cores 32",
+    "syncs": "",
+    "merge": "",
     "zones": "--round-trip-ms 50 --seconds 2 --bulk-mb 16",
     "workloads": "",
     "proxy": "--scale 5 --seconds 2 --pairs 3",
@@ -25,6 +28,7 @@ _RUN = {
     "site_loss --mirror": "--times 2",
     "backup": "--scale 10 --interval 10",
     "row_history": "",
+    "undo": "",
     "cutover": "--scale 70",
 }
 

@@ -1,0 +1,178 @@
+"""What each service could do with unlimited cores of this machine's speed, from the CPU time of its threads.
+
+Run as root: ``python -m tests.benchmarks.bench_ceilings [--cores 32] [--release 0.5.0] [WORKLOAD ...]``
+
+It runs its own neon-local, and connects through the proxy with TLS. For a unit of work and each service, it prints the CPU time
+of the busiest thread, of what must run in sequence, and of all threads. For one project's ingest, the sequence is the longer of
+two stages: the decoder's threads, or all other threads of normal priority. Otherwise it is the busiest thread.
+
+The ceilings are projections: they show no contention for locks, no NUMA and no network.
+"""
+
+import argparse
+import contextlib
+import os
+import random
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import psycopg
+
+from neon_services.ground import cores
+from neon_services.local.services import http
+from tests.benchmarks.thread_times import POOLS, Meter, busiest, total
+from tests.releases import RELEASES, released_python, released_tree
+from tests.support.local_support import Local
+
+_TABLES = """create table accounts (id int primary key, n int, x text) with (autovacuum_enabled = off);
+create table history (id int, at timestamptz) with (autovacuum_enabled = off)"""
+_READ = "\\set id random(1, {rows})\nselect n from accounts where id = :id;\n"
+_WRITE = _READ.replace("select", "begin;\nupdate accounts set n = n + 1 where id = :id;\nselect") + (
+    "insert into history values (:id, now());\nend;\n"
+)
+_INGEST, _DECODER = "MB of WAL", "decode"
+_CLIENTS, _LOGINS = 16, 200
+
+
+@contextlib.contextmanager
+def running(release):
+    """A neon-local of the working tree, or of a release. Yields it and its connection string."""
+    with tempfile.TemporaryDirectory(prefix="neon-ceilings-") as scratch:
+        Path(scratch).chmod(0o755)
+        local = Local(Path(scratch, "data"))
+        if release:
+            tree = released_tree(RELEASES[release])
+            libraries = tree / "build/optimized"  # tests build a release's libraries without optimization
+            for sources, name in (("neon_native", "native"), ("postgres_ext", f"pg{_major()}")):
+                subprocess.run(["make", "-s", "-j2", "-C", tree / sources, f"OUT={libraries / name}"], check=True)
+            local.argv[0:1] = ["env", "-C", tree, f"NEON_LIB_DIR={libraries}", released_python(RELEASES[release])]
+        with contextlib.closing(local):
+            yield local, local.start(180)
+            local.signal(signal.SIGTERM)
+            local.wait()
+
+
+def _major():
+    return re.search(r"\d+", subprocess.check_output(["pg_config", "--version"], text=True))[0]
+
+
+def in_sequence(role, threads, unit):
+    if role != "pageserver" or unit != _INGEST:
+        return busiest(threads)
+    decoding = total(one for one in threads if one.name == _DECODER)
+    return max(decoding, total(one for one in threads if not one.is_nice) - decoding)
+
+
+class Workloads:
+    """Each method is one, and they run in this order."""
+
+    def __init__(self, local, uri, rows, seconds):
+        self._local, self._uri, self._rows, self._seconds = local, uri, rows, seconds
+        self._session = psycopg.connect(uri, autocommit=True)
+        self._session.execute(_TABLES)
+
+    def _measure(self, title, unit, work):
+        """``work`` returns the number of units. The pageserver's work after its end counts too."""
+        Meter(self._local.popen.pid).settle()
+        meter = Meter(self._local.popen.pid)
+        with meter.sampling():
+            units = work()
+        meter.settle()
+        roles = meter.by_role()
+        print(f"\n{f'{title}: {units:,.0f} {unit}':44}{'busiest':>10}{'in sequence':>13}{'all':>10}{'ceiling':>12}")
+        for role, threads in reversed(roles.items()):
+            if total(threads) > 0.02 * max(map(total, roles.values())):
+                times = [busiest(threads), in_sequence(role, threads, unit), total(threads)]
+                first, second, third = (f"{1e6 * seconds / units:,.1f}" for seconds in times)
+                ceiling = "" if role in POOLS else f"{units / times[1]:,.0f}/s"
+                print(f"  {role + ', in us for each':42}{first:>10}{second:>13}{third:>10}{ceiling:>12}", flush=True)
+        return roles
+
+    def _wal_of(self, write):
+        position = "select (pg_current_wal_insert_lsn() - '0/0')::float8"
+        (before,) = self._session.execute(position).fetchone()
+        write()
+        return (self._session.execute(position).fetchone()[0] - before) / 1e6
+
+    def copy(self):
+        choose = random.Random(1)  # the text compresses about 2 to 1
+        rows = "".join(f"{key}\t0\t{choose.randbytes(40).hex()}\n" for key in range(1, self._rows + 1)).encode()
+
+        def load():
+            with self._session.cursor().copy("copy accounts from stdin") as copy:
+                copy.write(rows)
+
+        self._measure("COPY", _INGEST, lambda: self._wal_of(load))
+
+    def update(self):
+        statement = "update accounts set n = n + 1"
+        self._measure("UPDATE of all rows", _INGEST, lambda: self._wal_of(lambda: self._session.execute(statement)))
+
+    def _new_branch(self):
+        """Its connection string. After a suspension, the old endpoint would adopt its cache."""
+        url, key = re.search(r"http://\S+/api/v2", self._local.text)[0], (self._local.data / "api-key").read_text().strip()
+        project = http("GET", f"{url}/projects", token=key)["projects"][0]["id"]
+        made = http("POST", f"{url}/projects/{project}/branches", {"endpoints": [{"type": "read_write"}]}, token=key)
+        return re.sub(r"ep-[a-z0-9-]+", made["endpoints"][0]["id"], self._uri)
+
+    def scan(self):
+        with psycopg.connect(self._new_branch(), autocommit=True) as reader:
+            reader.execute("set max_parallel_workers_per_gather = 0; set jit = off")
+            (pages,) = reader.execute("select pg_relation_size('accounts') / 8192").fetchone()
+
+            def scan():
+                reader.execute("select sum(n) from accounts")
+                return pages
+
+            cold = self._measure("cold scan", "pages", scan)
+            scan()  # it writes the pages in which the first scan has set hints
+            warm = self._measure("warm scan", "pages", scan)
+        print(
+            f"  the pageserver's busiest thread took {busiest(cold['pageserver']) / busiest(warm['Postgres']):.1f} warm scans"
+        )
+
+    def _pgbench(self, script):
+        argv = ["pgbench", "-n", "-Mprepared", f"-c{_CLIENTS}", f"-T{self._seconds}", "-f-", self._uri]
+        said = subprocess.check_output(argv, input=script.format(rows=self._rows), text=True)
+        return int(re.search(r"actually processed: (\d+)", said)[1])
+
+    def write(self):
+        self._measure("small writes", "transactions", lambda: self._pgbench(_WRITE))
+
+    def read(self):
+        threads = self._measure("small reads", "queries", lambda: self._pgbench(_READ))["proxy"]
+        print(f"  the proxy's busiest thread had {busiest(threads) / total(threads):.0%} of its time")
+
+    def logins(self):
+        with ThreadPoolExecutor(4) as clients:
+            closed = (clients.submit(lambda: psycopg.connect(self._uri).close()) for _ in range(_LOGINS))
+            self._measure("logins", "logins", lambda: len([one.result() for one in list(closed)]))
+
+
+def main():
+    known = [name for name in vars(Workloads) if not name.startswith("_")]
+    parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.bench_ceilings", description=__doc__)
+    parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=f"of {', '.join(known)} (default: all)")
+    parser.add_argument("--cores", type=int, help="start the threads of a host with so many (default: this host's)")
+    parser.add_argument("--release", choices=list(RELEASES)[-1:], help="measure that release instead of the working tree")
+    parser.add_argument("--rows", type=int, default=600_000)
+    parser.add_argument("--seconds", type=int, default=10, help="of each run of pgbench")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.workloads).difference(known):
+        sys.exit(f"error: there is no workload {min(unknown)}: choose from {', '.join(known)}")
+    if arguments.cores:
+        os.environ[cores.VARIABLE] = str(arguments.cores)
+    with running(arguments.release) as (local, uri):
+        workloads = Workloads(local, uri, arguments.rows, arguments.seconds)
+        for name in known:
+            if name == "copy" or name in (arguments.workloads or known):  # the others need its rows
+                getattr(workloads, name)()
+
+
+if __name__ == "__main__":
+    main()
