@@ -193,7 +193,7 @@ def make_postgres_settings(
     if spec.endpoint_id:  # the proxy is the only way in, also for a superuser who wants to take ALTER SYSTEM back
         forced |= {name: values[name] for name in ("listen_addresses", "ssl") if name in values}
     forced |= standby
-    defaults = _DEFAULTS | _wal_sizes(disk_bytes)
+    defaults = _DEFAULTS | _wal_sizes(disk_bytes, spec.memory_limit_mb)
     defaults |= {name: value for loaded in preload for name, value in _LIBRARY_DEFAULTS.get(loaded, {}).items()}
     defaults |= {"neon.memory_limit": f"{spec.memory_limit_mb}MB"} if spec.memory_limit_mb else {}
     workers = _OWN_WORKERS + workers_of(preload)
@@ -205,11 +205,16 @@ def make_postgres_settings(
     return PostgresSettings(text, fixed, int(port), socket_directory)
 
 
-def _wal_sizes(disk_bytes: int | None) -> dict[str, str]:
-    """On a small disk, stock Postgres's 1 GB of WAL between checkpoints would leave nothing for the cache."""
-    if disk_bytes is None or (megabytes := disk_bytes >> 23) >= 1024:
-        return {}
-    return {"min_wal_size": "32MB", "max_wal_size": f"{max(32, megabytes)}MB"}
+def _wal_sizes(disk_bytes: int | None, memory_mb: int) -> dict[str, str]:
+    """Stock Postgres has 1 GB of WAL between checkpoints.
+
+    On a small disk that would leave nothing for the cache. A large endpoint would write all its buffers every few seconds.
+    """
+    disk_mb = (disk_bytes or 0) >> 20
+    if disk_bytes is not None and disk_mb < 8 * 1024:
+        return {"min_wal_size": "32MB", "max_wal_size": f"{max(32, disk_mb // 8)}MB"}
+    megabytes = min(memory_mb // 4, disk_mb // 32, 16 * 1024)  # endpoints share the disk
+    return {"max_wal_size": f"{megabytes}MB"} if megabytes > 1024 else {}
 
 
 def libraries_in(value: str) -> list[str]:

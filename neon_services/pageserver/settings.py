@@ -28,6 +28,7 @@ DEFAULT_PG_LISTEN = "127.0.0.1:64000"
 DEFAULT_HTTP_LISTEN = "127.0.0.1:9898"
 DEFAULT_BROKER = "http://127.0.0.1:50051"
 DEFAULT_PG_DISTRIB_DIR = "/usr/lib/postgresql"
+_WAL_SHARE, _BY_THE_HOST = 64, -1  # the first in bytes for each KiB of memory
 
 #: Keys of Neon's pageserver.toml that nothing here reads.
 _NOT_IMPLEMENTED_TEXT = (
@@ -140,8 +141,10 @@ class _File(Struct):
     wait_lsn_timeout: Seconds = Seconds(300)
     wal_redo_timeout: Seconds = Seconds(60)
     wal_redo_inline: bool = True
-    page_cache_size: Annotated[int, Meta(ge=0, description="a number of 8 KiB pages")] = 8192
-    ephemeral_bytes_per_memory_kb: Annotated[int, Meta(ge=0, description="bytes per KiB of memory; 0 is unlimited")] = 64
+    page_cache_size: Annotated[int, Meta(ge=0, description="a number of 8 KiB pages")] = _BY_THE_HOST
+    ephemeral_bytes_per_memory_kb: Annotated[int, Meta(ge=0, description="bytes per KiB of memory; 0 is unlimited")] = (
+        _WAL_SHARE
+    )
     disk_usage_based_eviction: Annotated[dict[str, Any], Meta(description="a table such as { max_usage_pct = 80 }")] = {}
     scrub_period: Seconds = Seconds.parse("7 days")
     scrub_bytes_per_second: Annotated[int, Meta(gt=0, description="scrub_period = '0s' disables scrubbing")] = 8 << 20
@@ -174,6 +177,14 @@ def _keys(file: _File, path: Path, workdir: Path) -> tuple[KeyRing | None, KeyRi
         return None, None
     keys = KeyRing(workdir / (file.auth_validation_public_key_path or "auth_public_key.pem"), where)
     return (keys if file.pg_auth_type == "NeonJWT" else None), (keys if file.http_auth_type == "NeonJWT" else None)
+
+
+def _page_cache_bytes(file: _File, host_kb: int) -> int:
+    """The default is a 64th of the host's memory. Several processes divide it as they divide the memory for new WAL."""
+    if file.page_cache_size != _BY_THE_HOST:
+        return file.page_cache_size * 8192
+    share = min(file.ephemeral_bytes_per_memory_kb or _WAL_SHARE, _WAL_SHARE) / 4
+    return max(64 << 20, min(8 << 30, int(host_kb * share)))
 
 
 def load_settings(workdir: Path, config_dir: Path | None = None) -> Settings:
@@ -237,7 +248,7 @@ def load_settings(workdir: Path, config_dir: Path | None = None) -> Settings:
         wait_lsn_timeout_s=file.wait_lsn_timeout,
         wal_redo_timeout_s=file.wal_redo_timeout,
         wal_redo_inline=file.wal_redo_inline,
-        page_cache_bytes=file.page_cache_size * 8192,
+        page_cache_bytes=_page_cache_bytes(file, host_kb),
         layer_memory_bytes=host_kb * file.ephemeral_bytes_per_memory_kb or sys.maxsize,  # Neon's 0 means no limit
         disk_limits=DiskLimits(eviction.max_usage_pct, eviction.min_avail_bytes, period_s, eviction.enabled),
         scrub_period_s=file.scrub_period,

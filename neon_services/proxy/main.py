@@ -15,13 +15,14 @@ import prometheus_client
 
 from neon_services import __version__
 from neon_services.ground.auth import TokenSource
+from neon_services.ground.cores import usable_cores
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.net import parse_endpoint, parse_host_port
 from neon_services.ground.process import configure_logging, notify_systemd, run_service, wait_for_stop_signal
 from neon_services.ground.units import parse_duration_ms
 from neon_services.proxy.computes import LimitSettings
 from neon_services.proxy.control_plane import TOKEN_VARIABLE
-from neon_services.proxy.limits import parse_rate
+from neon_services.proxy.limits import Rate, parse_rate
 from neon_services.proxy.server import ProxyConfig, ProxyServer
 from neon_services.proxy.succession import detach
 
@@ -29,6 +30,10 @@ log = logging.getLogger(__name__)
 
 ENDPOINT_RATES = ["500@1s", "300@1m", "200@10m"]
 CLIENT_RATES = ["250@1s", "150@1m", "100@10m"]
+CLIENT_CONNECTIONS = 1000
+#: From so many cores on, the event loop has one for itself, so the default rates double. More would let one client fill it.
+_LARGE_HOST_CORES = 8
+_ON_LARGE_HOSTS = f"; twice that from {_LARGE_HOST_CORES} cores on"
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -136,17 +141,18 @@ def make_parser() -> argparse.ArgumentParser:
         "--endpoint-rps-limit",
         action="append",
         metavar="RATE@PERIOD",
-        help=f"rate limit: new sessions per second for one endpoint; may be repeated (default: {' '.join(ENDPOINT_RATES)})",
+        help="rate limit: new sessions per second for one endpoint; may be repeated (default: "
+        f"{' '.join(ENDPOINT_RATES)}{_ON_LARGE_HOSTS})",
     )
     parser.add_argument(
         "--client-rps-limit",
         action="append",
         metavar="RATE@PERIOD",
         help="rate limit: new connections per second from one client address; may be repeated (default: "
-        f"{' '.join(CLIENT_RATES)})",
+        f"{' '.join(CLIENT_RATES)}{_ON_LARGE_HOSTS})",
     )
     parser.add_argument(
-        "--endpoint-max-sessions", type=int, default=1000, metavar="N", help="maximum concurrent direct sessions per endpoint"
+        "--endpoint-max-sessions", type=int, default=4000, metavar="N", help="maximum concurrent direct sessions per endpoint"
     )
     parser.add_argument(
         "--endpoint-max-pooled-sessions",
@@ -158,9 +164,9 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--client-max-connections",
         type=int,
-        default=1000,
         metavar="N",
-        help="maximum concurrent connections per client address",
+        help=f"maximum concurrent connections per client address (default: {CLIENT_CONNECTIONS} for every"
+        f" {_LARGE_HOST_CORES} cores, from {CLIENT_CONNECTIONS} to {4 * CLIENT_CONNECTIONS})",
     )
     parser.add_argument(
         "--log-format", choices=["plain", "json"], default="plain", help="format of log lines (default: %(default)s)"
@@ -174,10 +180,13 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
     zone = arguments.zone.lower().strip(".")
     if not re.fullmatch(r"[a-z0-9-]+(\.[a-z0-9-]+)*", zone):
         raise ConfigError(f"--zone: {arguments.zone!r} is not a domain (for example db.example.org)")
+    per_client = arguments.client_max_connections
+    if per_client is None:
+        per_client = CLIENT_CONNECTIONS * max(1, min(4, usable_cores() // _LARGE_HOST_CORES))
     for option, value in (
         ("--endpoint-max-sessions", arguments.endpoint_max_sessions),
         ("--endpoint-max-pooled-sessions", arguments.endpoint_max_pooled_sessions),
-        ("--client-max-connections", arguments.client_max_connections),
+        ("--client-max-connections", per_client),
     ):
         if value < 1:
             raise ConfigError(f"{option}: {value} is less than 1")
@@ -206,10 +215,10 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
         tls_key=arguments.tls_key,
         tls_cert=arguments.tls_cert,
         limits=LimitSettings(
-            endpoint_rates=_rates(arguments.endpoint_rps_limit or ENDPOINT_RATES, "--endpoint-rps-limit"),
-            client_rates=_rates(arguments.client_rps_limit or CLIENT_RATES, "--client-rps-limit"),
+            endpoint_rates=_rates(arguments.endpoint_rps_limit, ENDPOINT_RATES, "--endpoint-rps-limit"),
+            client_rates=_rates(arguments.client_rps_limit, CLIENT_RATES, "--client-rps-limit"),
             sessions_per_endpoint=arguments.endpoint_max_sessions,
-            connections_per_client=arguments.client_max_connections,
+            connections_per_client=per_client,
             pooled_sessions_per_endpoint=arguments.endpoint_max_pooled_sessions,
         ),
         handshake_timeout_s=_seconds(arguments.handshake_timeout, "--handshake-timeout"),
@@ -254,8 +263,10 @@ def _url(text: str, option: str) -> str:
     return (parse_endpoint(f"{scheme}://{netloc}", what=option).url + slash + path).rstrip("/")
 
 
-def _rates(texts: list[str], option: str) -> tuple:
-    return tuple(parse_rate(text, what=option) for text in texts)
+def _rates(texts: list[str] | None, defaults: list[str], option: str) -> tuple[Rate, ...]:
+    factor = 2 if not texts and usable_cores() >= _LARGE_HOST_CORES else 1
+    rates = (parse_rate(text, what=option) for text in texts or defaults)
+    return tuple(Rate(factor * rate.count, rate.period_s) for rate in rates)
 
 
 def _seconds(text: str, option: str) -> float:

@@ -111,7 +111,7 @@ def _connections() -> Rows:
     yield "Direct sessions per endpoint", f"{default('endpoint_max_sessions'):,}", endpoint, "`--endpoint-max-sessions`"
     pooled = f"{default('endpoint_max_pooled_sessions'):,}"
     yield "Sessions on an endpoint's `-pooler` name", pooled, endpoint, "`--endpoint-max-pooled-sessions`"
-    yield "Open connections per client address", f"{default('client_max_connections'):,}", client, "`--client-max-connections`"
+    yield "Open connections per client address", f"{proxy_main.CLIENT_CONNECTIONS:,}", client, "`--client-max-connections`"
     yield "Handshake of a client", f"`{default('handshake_timeout')}`", "The proxy disconnects.", "`--handshake-timeout`"
     yield "Cold start of an endpoint", f"`{default('wake_timeout')}`", "The client gets an error.", "`--wake-timeout`"
     rate = f"{cancel._RATE.count} in {_time(cancel._RATE.period_s)}"

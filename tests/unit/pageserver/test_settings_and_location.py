@@ -42,8 +42,24 @@ def test_defaults_are_neons(tmp_path: Path):
     assert settings.node_id == 3
     assert main(["-D", str(tmp_path), "--check-config"]) == 0 and len([*tmp_path.iterdir()]) == 2
     assert settings.listen_pg == ("127.0.0.1", 64000) and settings.listen_http == ("127.0.0.1", 9898)
-    assert settings.wait_lsn_timeout_s == 300 and settings.page_cache_bytes == 64 << 20
+    assert settings.wait_lsn_timeout_s == 300
     assert Path(settings.remote_storage["local_path"]) == tmp_path / "../remote"
+
+
+@pytest.mark.parametrize(
+    ("host_gb", "more", "cache_mb"),
+    [
+        (2, "", 64),
+        (128, "", 2048),
+        (1024, "", 8192),
+        (128, "ephemeral_bytes_per_memory_kb = 16", 512),
+        (128, "ephemeral_bytes_per_memory_kb = 0", 2048),
+        (128, "page_cache_size = 8192", 64),
+    ],
+)
+def test_the_page_cache_follows_the_host_unless_it_is_set(tmp_path, monkeypatch, host_gb, more, cache_mb):
+    monkeypatch.setattr("os.sysconf", {"SC_PHYS_PAGES": host_gb << 18, "SC_PAGE_SIZE": 4096}.get)
+    assert load_settings(write(tmp_path, GOOD + more)).page_cache_bytes == cache_mb << 20
 
 
 def test_protection_of_connections(tmp_path: Path):
