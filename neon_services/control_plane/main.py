@@ -243,6 +243,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     limits = Limits(arguments.projects_limit, arguments.branches_limit, arguments.max_autoscaling_limit)
     usage, audit_log, log_repair = UsageLedger(), AuditLog(storage), LogRepair(control_log)
     await usage.load(storage)
+    reconciler.wal_rates = usage.wal_rates
     failover = Failover(control_log, probes, computes, reconciler)
     diagnosis = Diagnosis(control_log, nodes, watch, usage, log_repair, lambda: failover.waits)
     diagnosis.mirror_url = arguments.mirror_url

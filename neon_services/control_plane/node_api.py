@@ -105,7 +105,7 @@ class NodeApi:
         """A pageserver starts: its tenants, each with a generation made for this start."""
         body = await read_json_object(request)
         node_id: int = require_field(body, "node_id", int)
-        register = optional_field(body, "register", dict)
+        register, cores = optional_field(body, "register", dict), max(0, optional_field(body, "cores", int) or 0)
         if register is not None:
             await self._check_pageserver(register)
 
@@ -114,7 +114,7 @@ class NodeApi:
                 _register_pageserver(state, register)
             if node_id in state.pageservers:
                 node = state.pageservers[node_id]
-                node.started = True
+                node.started, node.cores = True, cores
                 if node.until_restart:
                     node.scheduling, node.until_restart = "active", False
             tenants = []
@@ -459,5 +459,5 @@ def _register_pageserver(state: State, body: dict[str, Any]) -> None:
     known = state.pageservers.get(node_id)
     if known is not None:
         node.scheduling, node.until_restart = known.scheduling, known.until_restart
-        node.started, node.left_at = known.started, known.left_at
+        node.started, node.left_at, node.cores = known.started, known.left_at, known.cores
     state.pageservers[node_id] = node

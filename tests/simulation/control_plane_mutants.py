@@ -116,9 +116,9 @@ def trusts_disks(*_: object) -> tuple[int, ...]:
 
 
 @_replaces((rebalance, "_is_worth_it"), within=50)
-def moves_to_and_fro(source: int, target: int) -> bool:
+def moves_to_and_fro(source: float, target_afterwards: float) -> bool:
     """Moves a tenant to a pageserver that has one fewer, which then has one more."""
-    return source > target
+    return source >= target_afterwards
 
 
 # --- membership changes of safekeepers, and recovery from the bucket

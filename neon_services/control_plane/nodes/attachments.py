@@ -41,7 +41,7 @@ def move_project(project: Project, pageserver: int) -> None:
     """Put a project on another pageserver in a draft."""
     if project.pageserver != pageserver:
         project.former_pageservers = [*(n for n in project.former_pageservers if n != pageserver), project.pageserver]
-        project.pageserver, project.placed = pageserver, False
+        project.pageserver, project.placed, project.counted_on = pageserver, False, None
         project.generation += 1
         if project.secondary == pageserver:
             project.secondary = None

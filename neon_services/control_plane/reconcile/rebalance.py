@@ -1,21 +1,37 @@
 """Which tenants are to be on another pageserver: pure choices.
 
-They leave one that is gone, all at once, and one that an operator drains; and they go from full ones to empty ones, so that a
-new pageserver gets its share. Invariants: a tenant is moved for the load's sake only to a pageserver that has at least two
-fewer, so never back again. Of moves that nobody waits for a few are under way at a time.
+They leave one that is gone, all at once, and one that an operator drains. A new pageserver gets its share in two ways: *busy*
+tenants move by the WAL that they write, and the others by their number. Both count in proportion to a pageserver's size.
+
+Invariants: after a move by number, the target is less crowded than the source was, so the tenant never moves back. After a move
+by WAL, the target is clearly less busy than the source was, and the tenant stays for a day. It still counts where it
+was, so that no quiet tenant moves the other way. Of moves that nobody waits for, a few are under way at a time.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
+from types import MappingProxyType
 
 from neon_services.control_plane.nodes.attachments import move_project
 from neon_services.control_plane.state.failovers import with_failover
 from neon_services.control_plane.state.model import Project, State
-from neon_services.control_plane.state.placement import NoRoom, choose_pageserver, crowding, tenants_by_pageserver
+from neon_services.control_plane.state.placement import (
+    NoRoom,
+    choose_pageserver,
+    crowding,
+    pageserver_sizes,
+    tenants_by_pageserver,
+)
 
 MOVES_AT_ONCE = 8
 CALM_S = 300.0  # a pageserver that was gone gets nothing back for so long: it may go again
+#: In bytes of WAL a second: from here on a tenant is busy, and a small pageserver is worth relieving.
+BUSY_TENANT, BUSY_PAGESERVER = 50_000, 1_000_000
+STAY_S = 86400.0
+_MARGIN = 0.8  # a move by WAL leaves the target with at most this share of the source's load
+Rates = Mapping[str, float]  #: bytes of WAL a second, by project
+_NO_RATES: Rates = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +43,7 @@ class Health:
     doubtful: frozenset[int] = frozenset()  #: not gone yet, and no place to go to either
 
 
-def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
+def choose_moves(state: State, health: Health, now: float, rates: Rates = _NO_RATES) -> dict[str, int]:
     """Where projects are to go. Without a pageserver to go to they stay."""
     load = tenants_by_pageserver(state)
     lost, drained, under_way = list[str](), list[str](), 0
@@ -41,6 +57,7 @@ def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
         and node.host not in rebooting
     }
     movable: dict[int, list[str]] = {node_id: [] for node_id in fillable}
+    busy: dict[int, list[str]] = defaultdict(list)
     for project_id, project in state.peek():
         if project.fixed:
             continue
@@ -51,7 +68,14 @@ def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
         elif project.attached_generation != project.generation:
             under_way += 1
         elif project.pageserver in fillable and not project.placed and not project.deleting:
-            movable[project.pageserver].append(project_id)
+            is_busy = rates.get(project_id, 0) >= BUSY_TENANT
+            if is_busy and project.moved_for_wal_at <= now - STAY_S:
+                busy[project.pageserver].append(project_id)
+            if project.counted_on is None:
+                movable[project.pageserver].append(project_id)
+        if project.counted_on in state.pageservers:
+            load[project.pageserver] -= 1
+            load[project.counted_on] += 1
     room = max(MOVES_AT_ONCE - under_way - len(lost), 0)
     # the other processes of a host that has failed, or is being drained, are likely to follow
     leaving = {node.host for i, node in state.pageservers.items() if i in health.gone or node.scheduling == "draining"}
@@ -61,15 +85,44 @@ def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
         moves = {i: _target_of(state, projects[i], load, unfit, leaving) for i in [*lost, *drained[:room]]}
     except NoRoom:
         return {}
+    if not (moves or under_way) and (relief := _relief(state, busy, fillable, rates)):
+        return relief  # alone, because its target must first catch up with its WAL
     while len(moves) < len(lost) + room and (full := [node_id for node_id, there in movable.items() if there]):
-        crowded = crowding(state, load)
-        source, target = max(full, key=crowded), min(fillable, key=crowded)
-        if not _is_worth_it(load[source], load[target]):
+        crowded, with_one_more = crowding(state, load), crowding(state, load, 1)
+        source, target = max(full, key=crowded), min(fillable, key=with_one_more)
+        if not _is_worth_it(crowded(source)[0], with_one_more(target)[0]):
             break
-        moves[movable[source].pop()] = target
+        # If another pageserver gave instead, its tenant would move back once these have become quiet.
+        if (quiet := next((i for i in reversed(movable[source]) if rates.get(i, 0) < BUSY_TENANT), None)) is None:
+            break
+        movable[source].remove(quiet)
+        moves[quiet] = target
         load[source] -= 1
         load[target] += 1
     return moves
+
+
+def _relief(state: State, busy: Mapping[int, list[str]], fillable: Set[int], rates: Rates) -> dict[str, int]:
+    """One move that relieves the busiest pageserver that can be relieved, or none."""
+    sizes, written = pageserver_sizes(state), dict.fromkeys(state.pageservers, 0.0)
+    for project_id, project in state.peek() if busy else ():
+        written[project.pageserver] += rates.get(project_id, 0)
+
+    def load(node_id: int, more: float = 0) -> float:
+        return (written[node_id] + more) / sizes[node_id]
+
+    for source in sorted((node_id for node_id in busy if load(node_id) >= BUSY_PAGESERVER), key=load, reverse=True):
+        outcomes = [
+            (max(load(source, -rates[project_id]), load(target, rates[project_id])), project_id, target)
+            for project_id in busy[source]
+            for target in fillable
+            if load(target, rates[project_id]) <= _MARGIN * load(source)
+            if rates[project_id] * len(busy[source]) >= (1 - _MARGIN) * written[source]  # a small one would not help
+        ]
+        if outcomes:
+            _, project_id, target = min(outcomes)
+            return {project_id: target}
+    return {}
 
 
 def _target_of(state: State, project: Project, load: Counter[int], unfit: frozenset[int], leaving: Set[str]) -> int:
@@ -96,17 +149,21 @@ def fail_over_tenants(state: State, rescues: Mapping[str, tuple[Project, Set[int
     return moves
 
 
-def _is_worth_it(source: int, target: int) -> bool:
-    """Whether a tenant is to go from a pageserver with so many to one with so many."""
-    return source >= target + 2
+def _is_worth_it(source: float, target_afterwards: float) -> bool:
+    """Both are tenants for a pageserver's size."""
+    return source > target_afterwards
 
 
-def move_tenants(state: State, health: Health, now: float) -> dict[str, int]:
+def move_tenants(state: State, health: Health, now: float, rates: Rates = _NO_RATES) -> dict[str, int]:
     """Do that in a draft."""
-    moves = choose_moves(state, health, now)
+    moves = choose_moves(state, health, now, rates)
     for project_id, target in moves.items():
         project = state.projects[project_id]
         if project.pageserver in health.gone:
             state.pageservers[project.pageserver].left_at = now
+        source = project.pageserver if project.counted_on is None else project.counted_on
+        has_to_leave = project.pageserver in health.gone or state.pageservers[project.pageserver].scheduling == "draining"
         move_project(project, target)
+        if rates.get(project_id, 0) >= BUSY_TENANT and not has_to_leave:
+            project.moved_for_wal_at, project.counted_on = now, source
     return moves

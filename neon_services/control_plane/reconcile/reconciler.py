@@ -49,6 +49,7 @@ from neon_services.control_plane.reconcile.rebalance import Health, choose_moves
 from neon_services.control_plane.reconcile.removal import any_expired, expire_branches, may_expire
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Project, State
+from neon_services.control_plane.state.wal_rates import WalRates
 from neon_services.ground.admission import Admission
 from neon_services.ground.errors import NeonError
 
@@ -104,6 +105,7 @@ class Reconciler:
         computes.on_wake = self._prefer
         #: Corrects what this control plane's own questions say about pageservers; see ``failover.py``.
         self.confirm: Callable[[State, Health], Awaitable[Health]] | None = None
+        self.wal_rates = WalRates()  #: empty, unless it is replaced by those of the usage ledger
         self._attachment_turns: dict[int, Admission] = defaultdict(lambda: Admission(_ATTACHMENTS_AT_ONCE))
 
     async def run(self) -> None:
@@ -133,11 +135,12 @@ class Reconciler:
         self._forget_settled(before, seen)
         state = await self._log.read()
         health, now = Health(self._watch.silent(state), seen.locations.keys()), time.time()
-        if (moves := choose_moves(state, health, now)) and self.confirm is not None:
+        rates = self.wal_rates.by_project
+        if (moves := choose_moves(state, health, now, rates)) and self.confirm is not None:
             health = await self.confirm(state, health)
-            moves = choose_moves(state, health, now)
+            moves = choose_moves(state, health, now, rates)
         if moves:
-            moves = await self._log.decide("tenants move", partial(move_tenants, health=health, now=now))
+            moves = await self._log.decide("tenants move", partial(move_tenants, health=health, now=now, rates=rates))
             FAILOVERS.labels("tenant").inc(
                 sum(state.projects[i].pageserver in health.gone for i in moves if i in state.projects)
             )

@@ -1,8 +1,8 @@
 """Collects usage from the nodes in the background, so that requests read it from memory, and keeps it in the bucket.
 
-Only quotas rest on it, and they may act late. So it is not in the log, and any control plane may replace the object. Nodes
-report cumulative readings: what one control plane overwrites of another's work is counted again from the next report
-(state/usage.py).
+Only quotas and placement rest on it, and they may act late. So it is not in the log, and any control plane may replace the
+object. Nodes report cumulative readings: what one control plane overwrites of another's work is counted again from
+the next report (state/usage.py).
 """
 
 import asyncio
@@ -20,6 +20,7 @@ from neon_services.control_plane.nodes.usage import ask_compute_host, ask_pagese
 from neon_services.control_plane.state.log import ControlLog, decode_object, encode_object
 from neon_services.control_plane.state.model import Project, State
 from neon_services.control_plane.state.usage import ProjectUsage
+from neon_services.control_plane.state.wal_rates import WalRates
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import parse_lsn
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage
@@ -70,6 +71,7 @@ class UsageLedger:
         self._absent: dict[str, set[str]] = {}  # by project: the timelines that its pageserver lacked at the last poll
         self._reports: dict[int, Copy[dict[str, TimelineUsage]]] = {}  # by pageserver
         self._counted: dict[str, tuple[Project | None, object]] = {}  # polls skip a project until it or its report changes
+        self.wal_rates = WalRates()
 
     def of(self, project_id: str) -> ProjectUsage:
         """As last known."""
@@ -118,6 +120,8 @@ class UsageLedger:
                 log.debug("keeping the last known usage: %s", error)  # heartbeats and alerts report a node that is down
             elif error is not None:
                 raise error
+        if self.wal_rates.is_due(now := time.monotonic()):
+            self.wal_rates.note({i: usage.total.written_bytes for i, usage in self._projects.items()}, now)
 
     def _add(self, meter_id: str, reading: Meter) -> None:
         self.of(reading.project).add(meter_id, reading)

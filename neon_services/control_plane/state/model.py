@@ -69,6 +69,7 @@ class Pageserver(_Part):
     until_restart: bool = False  # it takes tenants again when it has started anew
     started: bool = False  # it has asked for its tenants; before that its silence means nothing
     left_at: float = 0  # when tenants left it last because it was gone
+    cores: int = 0  # of its host, as it said at its start; 0 for a release before 0.6.0
 
 
 class Safekeeper(_Part):
@@ -420,6 +421,8 @@ class Project(_Part):
     exhausted: str = ""  # the field of the quota that it has used up, so that no compute may run
     exhausted_until: float = 0  # the end of that month
     failovers: list[float] = []  # of its tenant, as those of an endpoint
+    moved_for_wal_at: float = 0  # when its tenant last moved to relieve a busy pageserver
+    counted_on: int | None = None  # the pageserver that it left so first, and among whose tenants it still counts
 
     @property
     def follower_id(self) -> str:

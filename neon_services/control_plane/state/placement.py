@@ -11,6 +11,7 @@ from neon_services.control_plane.state.model import Project, Refused, State, Upg
 from neon_services.ground.errors import NeonError
 
 SAFEKEEPERS_PER_TIMELINE = 3
+_CORES_OF_A_SMALL_PAGESERVER = 4
 
 
 class NoRoom(NeonError):
@@ -37,12 +38,24 @@ def units_by_compute_host(state: State) -> Counter[str]:
     return units
 
 
-def crowding(state: State, load: Counter[int]) -> Callable[[int], tuple[int, int, int]]:
-    """A sort key for pageservers: by their tenants, then by those of their host, whose CPUs and disk they share."""
+def pageserver_sizes(state: State) -> dict[int, float]:
+    """How many small pageservers each counts as, by its share of its host's cores.
+
+    All count alike while one that runs has not told its cores, so that a rolling upgrade moves nothing.
+    """
+    nodes = state.pageservers
+    processes, are_known = Counter(node.host for node in nodes.values()), all(n.cores for n in nodes.values() if n.started)
+    cores = {i: node.cores / processes[node.host] if are_known else 0 for i, node in nodes.items()}
+    return {i: max(1, own / _CORES_OF_A_SMALL_PAGESERVER) for i, own in cores.items()}
+
+
+def crowding(state: State, load: Counter[int], more: int = 0) -> Callable[[int], tuple[float, int, int]]:
+    """A sort key for pageservers: by their tenants and ``more`` for their size, then by the tenants of their host."""
     hosts: Counter[str] = Counter()
+    sizes = pageserver_sizes(state)
     for node_id, node in state.pageservers.items():
         hosts[node.host] += load[node_id]
-    return lambda node_id: (load[node_id], hosts[state.pageservers[node_id].host], node_id)
+    return lambda node_id: ((load[node_id] + more) / sizes[node_id], hosts[state.pageservers[node_id].host], node_id)
 
 
 def choose_pageserver(
@@ -53,7 +66,7 @@ def choose_pageserver(
     usable = [node_id for node_id, node in state.pageservers.items() if node.scheduling == "active" and node_id not in but]
     if not usable:
         raise NoRoom("no pageserver accepts tenants: register one, or activate one that is paused")
-    nodes, crowded = state.pageservers, crowding(state, tenants)
+    nodes, crowded = state.pageservers, crowding(state, tenants, 1)
     chosen = min(usable, key=lambda i: (not nodes[i].started, nodes[i].host in avoid_hosts, crowded(i)))
     tenants[chosen] += 1
     return chosen

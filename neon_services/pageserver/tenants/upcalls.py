@@ -12,6 +12,7 @@ import aiohttp
 
 from neon_services.ground import backoff
 from neon_services.ground.auth import TokenSource
+from neon_services.ground.cores import usable_cores
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.pageserver.layers.shard import TenantShardId
 
@@ -44,7 +45,7 @@ class ControlPlane:
 
     async def re_attach(self, node_id: int, register: dict[str, Any] | None) -> dict[TenantShardId, Assignment]:
         """The tenants of this node, each with a generation made for this start; waits until the control plane answers."""
-        body: dict[str, Any] = {"node_id": node_id}
+        body: dict[str, Any] = {"node_id": node_id, "cores": usable_cores()}
         if register is not None:
             body["register"] = register
         delays = backoff.delays_s(_RETRY_MIN_S, _RETRY_MAX_S)

@@ -1,88 +1,108 @@
-"""Which tenants go to other pageservers."""
+"""Projects spread by their WAL and by the size of pageservers, and never move back and forth."""
 
-from collections import Counter
+import itertools
+import random
+from collections import Counter, defaultdict
 
 import pytest
 
-from neon_services.control_plane.reconcile.rebalance import MOVES_AT_ONCE, Health, choose_moves, move_tenants
+from neon_services.control_plane.reconcile.rebalance import STAY_S, Health, move_tenants
 from neon_services.control_plane.state.model import Pageserver, Project, State
-from neon_services.control_plane.state.placement import choose_pageserver
+from neon_services.control_plane.state.placement import choose_pageserver, pageserver_sizes
+from neon_services.control_plane.state.wal_rates import PERIOD_S, WalRates
+from tests import seeds
 
-ALL_WELL = Health(frozenset(), {1, 2, 3})
-
-
-def a_state(*tenants: int) -> State:
-    """Pageservers with so many tenants."""
-    state = State()
-    for node_id, count in enumerate(tenants, 1):
-        state.pageservers[node_id] = Pageserver(f"ps{node_id}", 6400, f"ps{node_id}", 9898)
-        for number in range(count):
-            name = f"p{node_id}-{number}"
-            state.projects[name] = Project(name, name, 15, 1, 1, pageserver=node_id, attached_generation=1)
-    return state
+MB = 1e6
 
 
-def load(state: State) -> list[int]:
-    found = Counter(project.pageserver for project in state.projects.values())
-    return [found[node_id] for node_id in state.pageservers]
+class World:
+    def __init__(self, *cores):
+        self.state, self.rates, self.totals, self.now = State(), WalRates(), Counter(), 1e9
+        for count in cores:
+            self.add_pageserver(count)
+
+    def add_pageserver(self, cores):
+        number = len(self.state.pageservers) + 1
+        self.state.pageservers[number] = Pageserver(f"host{number}", 1, "", 2, started=True, cores=cores)
+
+    def add_projects(self, count):
+        for name in map(str, range(len(self.state.projects), len(self.state.projects) + count)):
+            self.state.projects[name] = Project(name, name, 17, 1, 1, choose_pageserver(self.state), attached_generation=1)
+
+    def minute(self, writing):
+        """Returns the moves of one round of the reconciler, which are complete a minute later."""
+        self.now += PERIOD_S
+        self.totals.update({name: rate * PERIOD_S for name, rate in writing.items()})
+        self.rates.note(dict(self.totals), self.now)
+        moves = move_tenants(self.state, Health(frozenset(), self.state.pageservers.keys()), self.now, self.rates.by_project)
+        for name in moves:
+            self.state.projects[name].attached_generation = self.state.projects[name].generation
+        return moves
+
+    def sums(self, weights=None):
+        projects = self.state.projects.items()
+        return [
+            sum(1 if weights is None else weights.get(name, 0) for name, one in projects if one.pageserver == number)
+            for number in self.state.pageservers
+        ]
 
 
-def attach_all(state: State) -> None:
-    for project in state.projects.values():
-        project.attached_generation = project.generation
+@pytest.mark.parametrize(("cores", "shares"), [((8, 32), [10, 40]), ((2, 4), [25, 25]), ((0, 32), [25, 25])])
+def test_projects_spread_by_the_size_of_hosts_once_all_have_told_it(cores, shares):
+    (world := World(*cores)).add_projects(50)
+    assert world.sums() == shares and not world.minute({})
 
 
-@pytest.mark.parametrize("tenants", [(40, 0, 0), (40, 1, 25), (0, 3, 0), (7, 7, 8)])
-def test_pageservers_get_equally_many_a_few_at_a_time(tenants: tuple[int, ...]) -> None:
-    state, moved = a_state(*tenants), Counter[str]()
-    while moves := move_tenants(state, ALL_WELL, 1000):
-        assert len(moves) <= MOVES_AT_ONCE
-        assert not choose_moves(state, ALL_WELL, 1000) or len(moves) < MOVES_AT_ONCE, "the next ones wait for these"
-        moved.update(moves.keys())
-        attach_all(state)
-    assert max(load(state)) - min(load(state)) <= 1
-    assert max(moved.values(), default=1) == 1, "none moves twice"
+def test_a_new_pageserver_relieves_the_busiest_one_within_minutes():
+    (world := World(8, 8)).add_projects(40)
+    busy = [name for name, one in world.state.projects.items() if one.pageserver == 2][:4]
+    writing = dict.fromkeys(busy, 10 * MB)
+    for _ in range(10):
+        world.minute(writing)
+    assert world.sums(writing) == [20 * MB, 20 * MB]
+    world.add_pageserver(32)
+    for _ in range(5):
+        world.minute(writing)
+    assert world.sums(writing)[1:] == [0, 20 * MB], "the two that have just moved stay for a day"
+    world.now += STAY_S
+    for _ in range(5):
+        world.minute(writing)
+    assert max(world.sums(writing)[:2]) <= 10 * MB and world.sums()[2] >= 26
 
 
-def test_what_is_gone_is_left_at_once_and_what_drains_a_few_at_a_time() -> None:
-    state = a_state(40, 2, 2)
-    state.pageservers[3].scheduling = "draining"
-    assert len(move_tenants(state, Health(frozenset({1}), {2, 3}), 1000)) == 40
-    assert load(state) == [0, 42, 2]
-    attach_all(state)
-    assert len(move_tenants(state, Health(frozenset({1}), {2, 3}), 1000)) == 2
-    attach_all(state)
-    assert not choose_moves(state, ALL_WELL, 1100), "it was gone a moment ago, and may go again"
-    assert len(choose_moves(state, ALL_WELL, 2000)) == MOVES_AT_ONCE
+@pytest.mark.parametrize("why", ["a burst", "little WAL", "placed by an operator", "alone"])
+def test_what_does_not_move_a_project(why):
+    (world := World(8, 8)).add_projects(4)
+    writing = dict.fromkeys(["0"] if why == "alone" else ["0", "2"], (0.5 if why == "little WAL" else 50) * MB)
+    for name in writing:
+        world.state.projects[name].placed = why == "placed by an operator"
+    assert not any(world.minute(writing if why != "a burst" or 5 <= minute < 8 else {"0": 1, "2": 1}) for minute in range(30))
 
 
-def test_nothing_moves_where_it_would_not_help() -> None:
-    state = a_state(5, 0)
-    for project in state.projects.values():
-        project.placed = True
-    assert not choose_moves(state, ALL_WELL, 1000), "an operator has put them there"
-    assert not choose_moves(a_state(5, 0), Health(frozenset(), {1}), 1000), "the other one does not answer"
-    assert not choose_moves(a_state(5), Health(frozenset({1}), set()), 1000), "there is no other one"
-
-
-def with_hosts(state: State, *hosts: str) -> State:
-    for node, host in zip(state.pageservers.values(), hosts, strict=True):
-        node.host = host
-    return state
-
-
-def test_new_tenants_alternate_between_hosts_before_processes() -> None:
-    state, tenants = with_hosts(a_state(0, 0, 0, 0), "a", "a", "b", "b"), Counter[int]()
-    assert [choose_pageserver(state, tenants) for _ in range(8)] == [1, 3, 2, 4] * 2
-
-
-def test_a_failover_prefers_another_host_and_takes_the_same_if_there_is_none() -> None:
-    state = with_hosts(a_state(4, 0, 9), "a", "a", "b")
-    assert {choose_moves(state, Health(frozenset({1}), {2, 3}), 1000)[f"p1-{n}"] for n in range(4)} == {3}
-    assert set(choose_moves(state, Health(frozenset({1, 3}), {2}), 1000).values()) == {2}
-
-
-def test_a_host_that_is_drained_for_a_reboot_gets_no_tenants() -> None:
-    state = with_hosts(a_state(2, 0, 9), "a", "a", "b")
-    state.pageservers[1].scheduling, state.pageservers[1].until_restart = "draining", True
-    assert choose_moves(state, ALL_WELL, 1000) == {"p1-0": 3, "p1-1": 3}
+@pytest.mark.long
+@pytest.mark.parametrize("number", range(10))
+def test_work_never_moves_back_and_forth(number):
+    """Rates change every few hours for two days, while hosts are added. Then they only waver, for a week."""
+    choose = random.Random(f"{seeds.current()} {number}")
+    (world := World(*choose.choices([4, 8, 32], k=2))).add_projects(30)
+    means, history = {}, defaultdict(list)
+    for step in range(2600):
+        if step < 600 and step % 40 == 0:
+            means = {name: choose.choice([0, 0, 0.01, 1, 5, 20]) * MB for name in world.state.projects}
+            if choose.random() < 0.2:
+                world.add_pageserver(choose.choice([4, 8, 32]))
+        world.now += 4 * PERIOD_S
+        writing = {name: 5 * mean * choose.uniform(0.9, 1.1) for name, mean in means.items()}
+        before = {name: one.pageserver for name, one in world.state.projects.items()}
+        for name, target in world.minute(writing).items():
+            history[name].append((world.now, before[name], target, world.state.projects[name].moved_for_wal_at == world.now))
+    assert any(by_wal for moves in history.values() for *_, by_wal in moves)
+    for moves in history.values():
+        for (then, source, _, by_wal), (now, _, target, by_wal_now) in itertools.pairwise(moves):
+            assert now >= then + STAY_S or not by_wal, "a project that has moved for its WAL stays for a day"
+            assert target != source or now >= then + STAY_S or by_wal_now, "a quiet project has moved back"
+    sizes = list(pageserver_sizes(world.state).values())
+    loads = [written / size for written, size in zip(world.sums(means), sizes, strict=True)]
+    assert max(loads) <= (sum(means.values()) / sum(sizes) + 20 * MB) / 0.7
+    late = [move for moves in history.values() for move in moves if move[0] > world.now - 3 * STAY_S]
+    assert len(late) <= 3, "rates that waver may cross the margin now and then, but must not keep projects moving"
