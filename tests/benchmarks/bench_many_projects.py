@@ -2,9 +2,9 @@
 
 Run as root: ``python -m tests.benchmarks.bench_many_projects [--projects 20]``
 
-A new branch waits for nine round trips to the bucket in sequence: four for the control log, three for its index, one for the
-safekeepers' search for earlier WAL, and one for the API key. A restarted pageserver serves once the control plane has advanced
-the generation of all its tenants. Idle CPU grows because each poll and each check for missing objects visits all timelines.
+A new branch waits for the six round trips that tests/unit/test_round_trips_of_a_branch.py lists. A restarted pageserver serves
+once the control plane has advanced the generation of all its tenants. Idle CPU grows because each poll and each check for
+missing objects visits all timelines.
 """
 
 import argparse

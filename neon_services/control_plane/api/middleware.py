@@ -87,7 +87,20 @@ class Access:
         if caller.key is not None and caller.id in state.api_keys:
             request[API_KEY] = caller.key
 
+    def _makes_a_branch(self, request: web.Request) -> bool:
+        """Preparing a decision is billed as a write, so only a key that is known already may cause that."""
+        resource = request.match_info.route.resource
+        if self._log is None or request.method != "POST" or resource is None or not resource.canonical.endswith("/branches"):
+            return False
+        try:
+            identify(request, self._log.state)
+        except Refused:
+            return False
+        return True
+
     async def _state(self, request: web.Request, *, is_prompt: bool) -> State:
+        if self._makes_a_branch(request):
+            return await self._computes.newest_state(to_decide=True)
         if self._log is None or not is_prompt:
             return await self._computes.newest_state()
         if await self._log.read_soon() is None:

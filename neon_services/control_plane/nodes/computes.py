@@ -113,10 +113,10 @@ class Computes:
         """The state as of the last look into the bucket, a few seconds ago at most."""
         return self._log.state
 
-    async def newest_state(self) -> State:
+    async def newest_state(self, *, to_decide: bool = False) -> State:
         """The newest state that can be had: an old one serves when the bucket does not answer."""
         try:
-            return await self._log.read()
+            return await (self._log.prepare() if to_decide else self._log.read())
         except RemoteStorageError as error:
             if self._log.number == 0:
                 raise

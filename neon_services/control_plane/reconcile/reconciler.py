@@ -256,12 +256,15 @@ class Reconciler:
             done, missing, failure = list[Step](), dict[str, list[int]](), None
             impossible: set[str] = set()
             for steps in side_by_side(project, plan(project)):
-                asked = (self._carry_out(step, state, project_id, project, missing) for step in steps)
+                asked: list[Awaitable[object]] = [self._carry_out(step, state, project_id, project, missing) for step in steps]
+                if isinstance(first := steps[0], CreateTimeline) and project.timelines[first.timeline].ancestor:
+                    asked.append(self._log.prepare())  # for the mark, which reads again if this fails
                 may_go_on = True
-                for step, error in zip(steps, await asyncio.gather(*asked, return_exceptions=True), strict=True):
+                for step, error in zip(steps, await asyncio.gather(*asked, return_exceptions=True), strict=False):
                     if error is None:
                         done.append(step)
                     elif not isinstance(error, NeonError):
+                        assert isinstance(error, BaseException)
                         raise error
                     elif isinstance(step, CreateTimeline) and _fails_alone(error):
                         log.error("project %s: %s", project_id, error)

@@ -44,8 +44,13 @@ def take_batch(waiting: deque[Decision]) -> list[Decision]:
     return batch
 
 
-def apply_batch(batch: list[Decision], document: Document, state: State, show: Callable[[State], None]) -> tuple[str, Document]:
-    """The description and the patch of the entry. ``show`` gets the state on which the next change is about to run."""
+def apply_batch(
+    batch: list[Decision], document: Document, state: State, show: Callable[[State], None], *, is_newest: bool = True
+) -> tuple[str, Document]:
+    """The description and the patch of the entry. ``show`` gets the state on which the next change is about to run.
+
+    Unless the state ``is_newest``, only the write of the entry confirms an outcome.
+    """
     first, described, touched = document, list[str](), defaultdict[str, dict[str, None]](dict)
     for decision in batch:
         if decision.answer.done():
@@ -61,7 +66,7 @@ def apply_batch(batch: list[Decision], document: Document, state: State, show: C
                     touched[name] |= dict.fromkeys(part)
         except Exception as error:  # a future refuses a StopIteration
             decision.error = RuntimeError(f"{decision.what}: {error!r}") if isinstance(error, StopIteration) else error
-        if not described:  # its outcome depends on nothing that has yet to be written
+        if is_newest and not described:  # its outcome depends on nothing that has yet to be written
             decision.deliver()
     patches = {name: make_patch(_part(first, name, keys), _part(document, name, keys)) for name, keys in touched.items()}
     return "\n".join(described), {name: patch for name, patch in patches.items() if patch}

@@ -12,6 +12,7 @@ a copy while he ran, decides nothing: his entry would lie in wait until the new 
 
 import asyncio
 import logging
+import math
 import time
 import uuid
 from collections import deque
@@ -43,6 +44,7 @@ _PRUNING_PATIENCE_S = 1.0
 _SNAPSHOTS_KEPT = 3
 _WRITE_PATIENCE_S = 15.0
 _RETRY_S = 0.2
+_PREPARED_S = 1.0
 _SILENT_AFTER_S = 12.0
 READ_PATIENCE_S = 0.5
 _CHECK_PATIENCE_S = 2.0
@@ -135,6 +137,7 @@ class ControlLog:
         self._pruning: asyncio.Task[None] | None = None
         self._reads_begun = self._last_read = 0
         self._had_patch = False  # the last batch of decisions
+        self._prepared_until = -math.inf  # see ``prepare``
         self.number = 0  # of the last entry that is in the state
         self._last_id = ""  # of that entry
         self.recent: deque[tuple[int, Document]] = deque(maxlen=SNAPSHOT_EVERY)  #: the last entries, for log_repair.py
@@ -220,26 +223,45 @@ class ControlLog:
             for decision in batch:
                 decision.deliver(failure)
 
-    async def _commit(self, batch: list[Decision]) -> bool:
-        """False if another control plane was faster."""
-        # Side by side, to save a round trip. Entries that the read brings name their predecessor, which continues the proof.
-        # A check of the store is billed as a write, so it runs early only while decisions do change something.
-        early = [self._check_conditions(self.number + 1)] if self.storage.may_ignore_conditions and self._had_patch else []
+    async def _look(self, *, checks_store: bool) -> tuple[bool, bool]:
+        """Read on. Returns whether the log was seen to be the same, and whether the store was seen to obey conditions.
+
+        These run side by side, to save round trips. Entries that the read brings name their predecessor, which continues the
+        proof. Raises RemoteStorageError.
+        """
+        early = [self._check_conditions(self.number + 1)] if checks_store and self.storage.may_ignore_conditions else []
         read, is_same_log, *checked = await asyncio.gather(self.read(), self._is_same_log(), *early, return_exceptions=True)
         if isinstance(read, BaseException):
             raise read
+        return is_same_log is True, checked == [None] or not self.storage.may_ignore_conditions
+
+    async def prepare(self) -> State:
+        """``read`` for a caller that is about to decide: one decision within a second then needs only its write.
+
+        That write fails if the state is no longer the newest. Raises RemoteStorageError.
+        """
+        began = time.monotonic()
+        if all(await self._look(checks_store=True)):
+            self._prepared_until = began + _PREPARED_S
+        return self.state
+
+    async def _commit(self, batch: list[Decision]) -> bool:
+        """False if it must be tried again, as when another control plane was faster."""
+        is_prepared, self._prepared_until = time.monotonic() < self._prepared_until, -math.inf
+        # A check of the store is billed as a write, so it runs early only while decisions do change something.
+        is_same_log, is_checked = (True, True) if is_prepared else await self._look(checks_store=self._had_patch)
         state, number, last_id = self.state, self.number, self._last_id
         try:
-            what, patch = apply_batch(batch, self._document, state, partial(setattr, self, "state"))
+            what, patch = apply_batch(batch, self._document, state, partial(setattr, self, "state"), is_newest=not is_prepared)
         finally:
             self.state = state
         self._had_patch = bool(patch)
         if not patch:
-            return True
+            return not is_prepared  # only a read shows that a refusal is right
         entry = {"id": str(uuid.uuid4()), "after": last_id, "at": self._now(), "by": self._writer, "what": what, "patch": patch}
-        if is_same_log is not True and not await self._is_same_log():  # the first look may have been for a pruned entry
+        if not is_same_log and not await self._is_same_log():  # the first look may have been for a pruned entry
             raise self._another_log()
-        return self.number == number and await self._write(number + 1, entry, is_checked=checked == [None])
+        return self.number == number and await self._write(number + 1, entry, is_checked=is_checked)
 
     async def _read_on(self) -> None:
         began_at = self._now()

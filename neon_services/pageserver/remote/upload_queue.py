@@ -124,6 +124,7 @@ class UploadQueue:
         self._queued = _Round()
         self._released: dict[str, int] = {}  # keys that may be deleted, each with the ``_scheduled`` of its round
         self._in_flight: set[str] = set()  # keys of the deletion request that is under way
+        self.has_index = asyncio.Event()  #: set when the bucket has one of this queue, before the check of the generation
         self._wake = asyncio.Event()
         self._wake_deletions = asyncio.Event()
         self._awaited = asyncio.Event()  # ``wait_done`` waits for what is queued
@@ -293,6 +294,7 @@ class UploadQueue:
             self._note_written(key := self._prefix + names[-1])
             await self._write("list of layers", partial(self._remote.put, key, new_list))
         await self._write("index", partial(self._remote.put, self._index_key, content))
+        self.has_index.set()
         if len(content) > INDEX_BYTES_PER_S:
             self._next_round_at = asyncio.get_running_loop().time() + len(content) / INDEX_BYTES_PER_S
         if self._keep_index is not None:

@@ -181,9 +181,7 @@ class TimelineCreation:
             self._tenant.apply_mode(timeline)
             timeline.uploads.upload(timeline.layer_map.layers)
             timeline.uploads.delete_objects([mark])
-            await timeline.uploads.wait()
-            if ancestor is not None:
-                await self._check_ancestor_is_ours(timeline, ancestor)
+            await (timeline.uploads.wait() if ancestor is None else self._finish_branch(timeline, ancestor))
         except BaseException:
             for unfinished in made:
                 await unfinished.shutdown(flush=False)
@@ -224,17 +222,30 @@ class TimelineCreation:
         timeline.start()
         try:
             timeline.uploads.upload([])
-            await timeline.uploads.wait()
-            await self._check_ancestor_is_ours(timeline, ancestor)
+            await self._finish_branch(timeline, ancestor)
         except BaseException:
             await timeline.shutdown(flush=False)
             ancestor.branches.discard(timeline)
             raise
         return timeline
 
-    async def _check_ancestor_is_ours(self, timeline: Timeline, ancestor: Timeline) -> None:
-        """A newer attachment that read the indexes before ours was there may forget what the branch inherits."""
-        newest = await newest_generation(self._tenant.node.remote, ancestor.owner)
+    async def _finish_branch(self, timeline: Timeline, ancestor: Timeline) -> None:
+        """Wait for the uploads, and check that the ancestor is still ours.
+
+        A newer attachment that read the indexes before ours was there may forget what the branch inherits.
+        """
+
+        async def look() -> int:
+            await timeline.uploads.first_index()
+            return await newest_generation(self._tenant.node.remote, ancestor.owner)
+
+        looking = asyncio.create_task(look())
+        try:
+            await timeline.uploads.wait()
+            newest = await looking
+        finally:
+            looking.cancel()
+            await asyncio.gather(looking, return_exceptions=True)
         if newest > self._tenant.generation:
             key = index_key(timeline.owner)
             await self._tenant.node.environment.writes.carry_out(key, self._tenant.node.remote.put(key, deletion_mark()))

@@ -117,6 +117,11 @@ class TimelineUploads:
             self._queue.distrust_lists()
         self.upload([])
 
+    async def first_index(self) -> None:
+        """Return as soon as the bucket has it, which is one request before ``wait`` returns."""
+        if self._queue is not None:
+            await self._queue.has_index.wait()
+
     async def wait(self, timeout_s: float | None = None) -> None:
         """Return when all layers and indexes that exist by now are in remote storage.
 
