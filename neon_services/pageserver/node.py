@@ -35,7 +35,7 @@ from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.memory import LayerMemory
-from neon_services.pageserver.layers.read_ahead import Chunks
+from neon_services.pageserver.layers.read_ahead import REQUESTS_MAX, Chunks
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import SPARSE_FIELD1
@@ -71,7 +71,7 @@ log = logging.getLogger(__name__)
 _BOOTSTRAPS_AT_ONCE = 4  # each takes memory, and threads that attachments need
 _LAYER_THREADS = max(4, usable_cores() // 2)
 _WRITER_THREADS = max(LAYERS_AT_A_TIME + 1, usable_cores() // 2)  # the flushes of one timeline do not take all
-_READ_AHEAD_REQUESTS = max(4, min(16, usable_cores() // 2))
+_READ_AHEAD_REQUESTS = max(REQUESTS_MAX, min(16, usable_cores() // 2))
 _WRITER_NICENESS = 10  # on Linux, of the calling thread alone: reads and ingest go first
 _REDO_HELPERS = 2  # per tenant; started when first needed
 _THREAD_REDO_TIMEOUT_S = 5.0  # then the pages go to the event loop's helpers, which get all of wal_redo_timeout

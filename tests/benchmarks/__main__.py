@@ -22,6 +22,7 @@ _RUN = {
     "endpoints": "--scale 10 --seconds 3 --pairs 3",
     "reads": "--scale 10 --update-seconds 5",
     "large_database": "--gigabytes 0",
+    "scattered": "",
     "verification": "--seconds 15",
     "failover": "--times 2",
     "site_loss": "--times 3",

@@ -27,10 +27,9 @@ from tests.support.stock_server import StockServer
 
 _ROWS_PER_GB, _SCANNED_PAGES, _RANDOM_PAGES = 840_000, 1 << 16, 600
 #: A row has 1 kB, of which a sixth is random.
-_LOAD = """insert into t select md5(n::text)::uuid, 0, repeat(encode(sha512(int8send(n)) || sha512(int8send(-n)), 'hex'), 4)
+LOAD = """insert into t select md5(n::text)::uuid, 0, repeat(encode(sha512(int8send(n)) || sha512(int8send(-n)), 'hex'), 4)
 from generate_series({}::int8, {}) n"""
 _UPDATE = "update t set version = version + 1 where id = any (array(select md5(({})::text)::uuid from generate_series(1, {})))"
-_SCATTERED = "select version from t order by id limit 500"
 _COMPUTE = {"autovacuum": "off", "shared_buffers": "1GB", "max_wal_size": "2GB", "neon.cache_limit": "4GB"}
 _CONF = {"checkpoint_distance": 256 << 20, "pitr_interval": "0s", "gc_period": "1m", "lsn_lease_length": "1m"}
 
@@ -148,13 +147,6 @@ def reads(compute, store):
             gets.append(store.requests["GetObject"] - before)
     means = (statistics.mean(gets[first : first + 100]) for first in range(0, len(gets), 100))
     row("GETs for a random page, by hundreds", ", ".join(f"{mean:.2f}" for mean in means), "1.2")
-    cold_compute(compute)
-    compute.query(f"explain {_SCATTERED}")
-    evict_layers(compute.cluster)
-    store.latency_s, before = 0.03, counters()
-    took_s = timed_s(compute.query, _SCATTERED)
-    spent = "{:.0f} GETs, {:.0f} MB; CPU {:.1f}, {:.1f} s".format(*(a - b for a, b in zip(counters(), before, strict=True)))
-    row("500 scattered rows from a bucket of 30 ms", f"{took_s:.1f} s  ({spent})", "1 s")
 
 
 def large(gigabytes):
@@ -175,7 +167,7 @@ def large(gigabytes):
         compute.query("create table t (id uuid primary key, version int, filler text)")
         with writing(compute, "loading", store):
             for first in range(1, rows, _ROWS_PER_GB):
-                compute.query(_LOAD.format(first, first + _ROWS_PER_GB - 1))
+                compute.query(LOAD.format(first, first + _ROWS_PER_GB - 1))
         row("the database", compute.query("select pg_size_pretty(pg_database_size('postgres'))")[0][0], "")
         with writing(compute, "updates of random rows", store):
             for _ in range(gigabytes):

@@ -14,13 +14,13 @@ import numpy as np
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers import merge
+from neon_services.pageserver.layers.format import LayerWriter
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.rows import Rows
+from neon_services.pageserver.layers.rows import Rows, write_rows
 from neon_services.pageserver.layers.values import KEY_MAX, KEY_MIN, WAL, ValueBatch
 from tests.benchmarks.table import row
 from tests.unit.pageserver.engine_fixtures import new_shard
-from tests.unit.pageserver.layers.test_merging import write_layer
 
 _LAYERS, _ROWS, _RECORD_BYTES, _PARTITIONS, _PARTITION_PAGES, _WORKERS = 8, 400_000, 96, 20, 16_384, 4
 
@@ -32,7 +32,10 @@ def level0(directory, owner, number):
     kinds, lengths = np.full(_ROWS, WAL, np.uint8), np.full(_ROWS, _RECORD_BYTES, np.uint32)
     rows = Rows(np.ones(_ROWS, np.uint64), blocks, places + first_lsn, kinds, places, lengths).sorted()
     name = LayerName.level0(Lsn(first_lsn), Lsn(first_lsn + _ROWS * _RECORD_BYTES))
-    return write_layer(directory, owner, name, rows, choose.integers(16, size=_ROWS * _RECORD_BYTES, dtype=np.uint8))
+    writer = LayerWriter(directory, name, owner, sync=False)
+    write_rows(writer, rows, [choose.integers(16, size=_ROWS * _RECORD_BYTES, dtype=np.uint8)])
+    writer.finish()
+    return writer.path, name
 
 
 def carry_out(work, parts):

@@ -8,8 +8,7 @@ import tempfile
 from pathlib import Path
 
 from tests.unit.safekeeper.small_segments import SEGMENT, START
-from tests.unit.safekeeper.streams.test_concurrent_syncs import several_leaders
-from tests.unit.safekeeper.streams.test_receiver_lane import on_disk, run
+from tests.unit.safekeeper.streams.leaders import on_disk, run, several_leaders
 from tests.unit.safekeeper.walmaker import WalMaker
 
 

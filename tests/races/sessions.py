@@ -5,7 +5,7 @@ import random
 import sys
 
 from neon_services.proxy.tcp.native_relay import Copying
-from tests.unit.proxy.tcp.test_native_relay import Session
+from tests.unit.proxy.tcp.sessions import Session
 from tests.waiting import eventually
 
 

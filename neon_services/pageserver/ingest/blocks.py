@@ -78,7 +78,7 @@ def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, first: int, la
     if first == last:
         return
     refs, group = batch.refs[first:last], blocks.group[first:last]
-    rows = [column[first:last] for column in blocks.rows]
+    rows: list[np.ndarray] = [column[first:last] for column in blocks.rows]
     ours = np.array([tip.is_ours(tag.spc) for tag in blocks.tags], bool)
     if not ours.all():
         refs, group, *rows = _only(ours[group], refs, group, *rows)

@@ -18,6 +18,7 @@ from neon_services.pageserver.layers.lru_cache import LruCache
 
 log = logging.getLogger(__name__)
 
+REQUESTS_MAX = 4  #: of the process at a time, on a small host
 _CHUNKS_AHEAD = 4  # of one stream
 _STREAMS = 8  # of one layer: its index and its data, for several scans
 _READS_MIN = 3
@@ -26,7 +27,7 @@ _READS_MIN = 3
 class Chunks:
     """What has been read ahead, or is on its way. One for the process."""
 
-    def __init__(self, requests_max: int = 4) -> None:
+    def __init__(self, requests_max: int = REQUESTS_MAX) -> None:
         self.requests_max = requests_max  #: at a time
         self.tasks = LruCache(requests_max * _CHUNKS_AHEAD)
         self.running: set[asyncio.Task[bytes | None]] = set()

@@ -14,30 +14,13 @@ import pytest
 from neon_services.proxy.relay import Opening
 from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
 from tests.unit.proxy.support import accepted, on_uvloop
+from tests.unit.proxy.tcp.sessions import Session
 from tests.waiting import eventually
 
 
 def writable(end: socket.socket) -> bool:
     """Whether more can be sent."""
     return bool(select.select([], [end], [], 0)[1])
-
-
-class Session:
-    """A client and a compute, joined."""
-
-    def __init__(self) -> None:
-        self.ended = 0
-
-    async def begin(self, copying: Copying) -> "Session":
-        self.client, near = await accepted()
-        self.compute, far = await accepted()
-        link = Opening()
-        await asyncio.get_running_loop().connect_accepted_socket(lambda: link, far)
-        self.abort = copying.begin(near, take_from_loop(link), self.end)
-        return self
-
-    def end(self) -> None:
-        self.ended += 1
 
 
 @on_uvloop

@@ -10,16 +10,10 @@ import pytest
 
 from neon_services.lanes.structures import WRITER, function_address
 from tests.unit.safekeeper.small_segments import SEGMENT, START
-from tests.unit.safekeeper.streams.test_receiver_lane import a_leader, framed, on_disk, run
+from tests.unit.safekeeper.streams.leaders import framed, on_disk, run, several_leaders
 from tests.unit.safekeeper.walmaker import WalMaker
 
 TIMELINES = 32
-
-
-async def several_leaders(stack, directory, count):
-    for number in range(count):
-        (directory / str(number)).mkdir()
-    return [await stack.enter_async_context(a_leader(directory / str(number))) for number in range(count)]
 
 
 def test_no_sync_waits_for_another_and_a_failure_stays_with_its_timeline(tmp_path):

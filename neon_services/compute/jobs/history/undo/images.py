@@ -51,8 +51,8 @@ async def images_of(difference: Difference, progress: Callable[[str], None]) -> 
         some = blocks[at : at + _BLOCKS_AT_ONCE]
         old, new = await asyncio.gather(*(_versions(s, some[some < n]) for s, n in zip(sides.values(), sizes, strict=True)))
         if difference.has_one_file:
-            whole = [one.view(f"S{_VERSION.itemsize}") for one in (old, new)]
-            old, new = difference.own(old[~np.isin(*whole)]), difference.own(new[~np.isin(*reversed(whole))])
+            olds, news = (one.view(f"S{_VERSION.itemsize}") for one in (old, new))
+            old, new = difference.own(old[~np.isin(olds, news)]), difference.own(new[~np.isin(news, olds)])
         for (name, side), versions in zip(sides.items(), (old, new), strict=True):
             if len(versions):
                 yield Images(name, side, versions)
