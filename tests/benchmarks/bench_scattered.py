@@ -1,7 +1,7 @@
 """500 scattered rows by an index, when their layers are only in a real S3 server that is 30 ms away.
 
 Run as root: ``python -m tests.benchmarks.bench_scattered``. It installs MinIO, and runs in a namespace with only loopback. The
-server and a relay that adds the delay share the CPUs with our services.
+server and a relay that adds the delay share the CPUs with our services. Each query reads other rows.
 """
 
 import contextlib
@@ -25,7 +25,7 @@ from tests.stores import servers
 from tests.support.cluster import temporary_cluster, wait_until
 
 _ROWS, _ROUNDS, _DELAY_S = 400_000, 5, 0.03
-_SCATTERED = "select version from t order by id limit 500"
+_SCATTERED = "select version from t where id > '{:032x}' order by id limit 500"
 
 
 def _relay(port, ports):
@@ -63,14 +63,15 @@ def measure():
         checkpoint(compute, "wait_until_uploaded=true")
         move_to_minio(cluster, stack)
         times, used = [], []
-        for _ in range(_ROUNDS):
+        for query in (_SCATTERED.format(number << 124) for number in range(1 + _ROUNDS)):
             cold_compute(compute)
-            compute.query(f"explain {_SCATTERED}")
+            compute.query(f"explain {query}")
             evict_layers(cluster)
             before_s = pageserver_cpu_s(cluster)
-            times.append(timed_s(compute.query, _SCATTERED))
+            times.append(timed_s(compute.query, query))
             used.append(pageserver_cpu_s(cluster) - before_s)
         cluster.pageserver.kill()  # before its bucket goes
+    row("the first query, which also reads the layers' indexes", f"{times.pop(0):.2f} s", "(stated)")
     figure = f"{statistics.median(times):.2f} s, at most {max(times):.2f}; pageserver's CPU {statistics.median(used):.2f} s"
     row("500 scattered rows from MinIO at 30 ms", figure, "1 s")
 
