@@ -122,6 +122,7 @@ class Gate:
         environment = {
             name: text for name, text in os.environ.items() if not name.startswith(_VARIABLES) and name not in _OPTIONS
         }
+        environment["NEON_LIB_DIR"] = str(self._repository / "build/lib")
         waiting = list(parts)
         running: dict[int, tuple[Part, subprocess.Popen[bytes], float]] = {}
         try:

@@ -118,7 +118,7 @@ def test_a_part_during_which_the_tree_changes_gets_no_result(clone):
 def test_variables_of_the_caller_do_not_reach_the_parts(clone, monkeypatch):
     monkeypatch.setenv("NEON_ALLOW_SKIPS", "yes")
     monkeypatch.setenv("STEPS", "1")
-    clone.fixed = [part("a", 'test -z "$NEON_ALLOW_SKIPS$STEPS"')]
+    clone.fixed = [part("a", 'test -z "$NEON_ALLOW_SKIPS$STEPS" -a "$NEON_LIB_DIR" = "$PWD/build/lib"')]
     assert clone.run() == (True, ["a"])
 
 
