@@ -30,6 +30,7 @@ typedef struct AppendRun
 	/* the next call's, as the model says */
 	size_t		expect_consumed;
 	int			expect_appends;
+	int			expect_heartbeats;	/* among those */
 	bool		expect_not_wal;
 	uint64_t	expect_write_lsn;
 	uint64_t	expect_flush_lsn;
@@ -48,7 +49,7 @@ write_image(int fd, const struct iovec *pieces, int count, int64_t offset, int f
 	uint64_t	lsn = run->lane.segment_lsn + (uint64_t) offset;
 
 	require(fd == run->lane.file && flags == run->lane.flags, "a write to another file, or with other flags");
-	require(count == run->expect_appends, "a write of more or fewer appends than may be taken");
+	require(count == run->expect_appends - run->expect_heartbeats, "a write of more or fewer appends than may be taken");
 	require(lsn == run->first_lsn + run->image.size, "a write at another position than the end of the log");
 	run->written++;
 	if (run->fails_with != 0)
@@ -78,7 +79,7 @@ expect(AppendRun *run, const uint8_t *bytes, size_t count)
 	size_t		at = 0;
 	size_t		size;
 
-	run->expect_appends = 0;
+	run->expect_appends = run->expect_heartbeats = 0;
 	run->expect_not_wal = false;
 	run->expect_commit_lsn = lane->commit_lsn;
 	run->expect_truncate_lsn = lane->truncate_lsn;
@@ -92,6 +93,7 @@ expect(AppendRun *run, const uint8_t *bytes, size_t count)
 			break;
 		}
 		run->expect_appends++;
+		run->expect_heartbeats += size == APPEND_FRAME;
 		run->expect_commit_lsn = max_u64(run->expect_commit_lsn, number(bytes + at + 34, 8));
 		run->expect_truncate_lsn = max_u64(run->expect_truncate_lsn, number(bytes + at + 42, 8));
 		end_lsn += size - APPEND_FRAME;
