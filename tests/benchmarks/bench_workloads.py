@@ -1,8 +1,9 @@
-"""pgbench, sysbench and TPC-H directly on a compute, against stock Postgres with a synchronous standby. The sides take turns.
+"""pgbench, sysbench and TPC-H through the proxy with TLS, against stock Postgres with TLS and a synchronous standby.
 
 Run as root: ``python -m tests.benchmarks.bench_workloads [--size 1] [--seconds 3] [--pairs 3] [--only REGEX]``
 
-At size 1 each workload has 330 MB, and shared buffers and the small cache have 64 MB each. A figure is our rate divided by
+The sides take turns, and have default settings, except for equal sizes of the planner's cache. At size 1 each workload has
+330 MB. With a small cache, that and the shared buffers of both sides have 64 MB each. A figure is our rate divided by
 stock's. Stock reads from the kernel's cache, except in the last column: there a memory cgroup leaves it as much as our small
 cache, plus 64 MB for its processes, and the rest comes from the disk. The pageserver's memory is not bounded.
 
@@ -12,21 +13,23 @@ Q20's correlated subquery is not batched, so it suffers most from a network.
 """
 
 import argparse
+import contextlib
+import os
 import re
 import statistics
 import subprocess
 import time
 from functools import partial
-from unittest.mock import patch
 
 import psycopg
 
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.local.processes import descendants
 from tests.benchmarks import pgbench, tpch
-from tests.benchmarks.pageserver_work import checkpoint, drop_from_page_cache
+from tests.benchmarks.pageserver_work import drop_from_page_cache
 from tests.benchmarks.relay import delayed
-from tests.support.cluster import temporary_cluster
+from tests.support.api_support import ApiProject
+from tests.support.control_plane_support import running_whole
 from tests.support.memory_cgroup import limited
 from tests.support.stock_server import with_standby
 
@@ -36,9 +39,11 @@ _ANSWERS = {}
 
 def sysbench(size, server, *arguments):
     login = {name.removesuffix("name"): value for name, value in psycopg.conninfo.conninfo_to_dict(server).items()}
+    environment = os.environ | {f"PG{name.upper()}": login.pop(name) for name in ("hostaddr", "sslmode") if name in login}
+    login = {name: login[name] for name in ("host", "port", "user", "password", "db") if name in login}
     command = ["sysbench", "oltp_read_write", "--db-driver=pgsql", "--tables=4", f"--table-size={int(330_000 * size)}"]
     return subprocess.check_output(
-        [*command, *(f"--pgsql-{name}={value}" for name, value in login.items()), *arguments], text=True
+        [*command, *(f"--pgsql-{name}={value}" for name, value in login.items()), *arguments], text=True, env=environment
     )
 
 
@@ -84,12 +89,12 @@ def compare(title, compute, stock, chosen, pairs, is_cached=False):
     print(f"{title}: ratio, our rate, stock's rate, and our pages and round trips in one run", flush=True)
     ratios = {}
     for name, work in chosen.items():
-        sides, turns = (compute.connstr, stock.uri), 1 if name.startswith("Q") and not is_cached else pairs
+        sides, turns = (compute.uri, stock.uri), 1 if name.startswith("Q") and not is_cached else pairs
         for side in () if name.startswith("Q") else sides:
             work(side)
-        before = read_cache_state(compute.pgdata / MAP_FILE)
+        before = compute.cache_state()
         runs = [[work(side) for side in sides[::step]][::step] for step in ((-1) ** turn for turn in range(turns))]
-        after = read_cache_state(compute.pgdata / MAP_FILE)
+        after = compute.cache_state()
         ratios[name] = statistics.median(ours / theirs for ours, theirs in runs)
         rates = "".join(f"{statistics.median(side):10.1f}" for side in zip(*runs, strict=True))
         pages, trips = (after.fetched_pages - before.fetched_pages) // turns, (after.round_trips - before.round_trips) // turns
@@ -98,22 +103,39 @@ def compare(title, compute, stock, chosen, pairs, is_cached=False):
         print(f"  TPC-H: geometric mean {statistics.geometric_mean(of_queries):.2f}, least {min(of_queries):.2f}", flush=True)
 
 
-def shared_settings(size):
-    """The planner's among them, so that both sides choose the same plans."""
-    sizes = {"shared_buffers": f"{round(64 * size)}MB", "effective_cache_size": "3GB"}
-    return sizes | {"jit": "off", "shared_preload_libraries": "pg_stat_statements"}
+class Compute:
+    """The endpoint of a new project."""
 
+    def __init__(self, whole):
+        self._whole, self._project = whole, ApiProject(whole)
+        self._project.add_role("root", superuser=True)
+        self.uri = self._project.conninfo()
 
-def small_compute(cluster, name, size, round_trip_s=0):
-    """In place of the one that runs."""
-    cluster.computes[-1].process.stop(120)
-    ports = [cluster.ps_pg_port, *(member.pg_port for member in cluster.voters)]
-    pageserver, *safekeepers = [delayed(port, round_trip_s) for port in ports] if round_trip_s else ports
-    settings = shared_settings(size) | {"max_wal_size": "4GB", "neon.cache_limit": f"{round(64 * size)}MB"}
-    with patch.object(cluster, "ps_pg_port", pageserver):
-        compute = cluster.make_compute(name, safekeeper_ports=safekeepers, **settings)
-    compute.start()
-    return compute
+    def query(self, *statements):
+        return self._project.sql(*statements, role="root")
+
+    def cache_state(self):
+        (path,) = self._whole.base.glob(f"**/{self._project.endpoint()['id']}/*/{MAP_FILE}")
+        return read_cache_state(path)
+
+    def compact(self):
+        path = "/v1/tenant/{}/timeline/{}".format(*self._whole.branch_of(self._project.path, self._project.main))
+        self._whole.ask_pageserver("PUT", f"{path}/checkpoint?compact=true")
+
+    def restart(self, round_trip_s=0):
+        """With an empty cache, and so far from the storage."""
+        self._project.api("POST", f"{self._project.path}/endpoints/{self._project.endpoint()['id']}/suspend")
+        ports = {None: self._whole.ps_pg_port} | {member.id: member.pg_port for member in self._whole.safekeepers}
+        ports = {number: delayed(port, round_trip_s) if round_trip_s else port for number, port in ports.items()}
+
+        def reroute(state):
+            for number, node in [*((None, node) for node in state.pageservers.values()), *state.safekeepers.items()]:
+                node.port = ports[number]
+
+        self._whole.decide(reroute)
+        self._project.api("PATCH", self._project.path, {"project": {}})  # the control plane reads the log for that
+        self.query("select")
+        return self
 
 
 def main():
@@ -124,23 +146,30 @@ def main():
     parser.add_argument("--only", default="", metavar="REGEX", help="of the workloads' names")
     options = parser.parse_args()
     subprocess.run(["tools/install-packages", "bench"], check=True)
-    with (
-        temporary_cluster("neon-bench-", safekeeper_options=()) as cluster,
-        with_standby(cluster.base, cluster.major, **shared_settings(options.size)) as (stock, _),
-    ):
-        compute = cluster.make_compute(max_wal_size="4GB", **shared_settings(options.size))
-        compute.start()
-        load(cluster.major, (compute.connstr, stock.uri), options)
+    small = f"{round(64 * options.size)}MB"
+    with running_whole("workloads") as whole, contextlib.ExitStack() as stack:
+        tls = {"ssl": "on", "ssl_cert_file": whole.base / "tls/server.crt", "ssl_key_file": whole.base / "tls/server.key"}
+        stock, _ = stack.enter_context(with_standby(whole.base, whole.major, **tls, effective_cache_size="3GB"))
+        compute = Compute(whole)
+        compute.query("alter system set effective_cache_size = '3GB'", "select pg_reload_conf()")
+        load(whole.major, (compute.uri, stock.uri), options)
         for server in (compute, stock):
             server.query("vacuum analyze")
             server.query("checkpoint")
-        checkpoint(compute, "compact=true")  # what would otherwise run beside the first workloads
-        against = partial(compare, stock=stock, chosen=workloads(cluster.major, options), pairs=options.pairs)
+        compute.compact()  # what would otherwise run beside the first workloads
+        against = partial(compare, stock=stock, chosen=workloads(whole.major, options), pairs=options.pairs)
         against("all cached", compute, is_cached=True)
-        against("small cache", small_compute(cluster, "near", options.size))
-        against("small cache and 0.5 ms", small_compute(cluster, "far", options.size, _ROUND_TRIP_S))
+        compute.query(*(f"alter system set {name} = '{small}'" for name in ("shared_buffers", "neon.cache_limit")))
+        stock.stop()
+        stock.configure(shared_buffers=small)
+        stock.start()
+        against("small cache", compute.restart())
+        assert compute.query("select current_setting('neon.cache_limit'), current_setting('shared_buffers')") == [
+            (small, small)
+        ]
+        against("small cache and 0.5 ms", compute.restart(_ROUND_TRIP_S))
         with bounded(stock, round(128 * options.size) + 64):
-            against("small cache, against bounded stock", small_compute(cluster, "again", options.size))
+            against("small cache, against bounded stock", compute.restart())
 
 
 if __name__ == "__main__":
