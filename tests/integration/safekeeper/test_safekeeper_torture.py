@@ -4,7 +4,7 @@ For NEON_TORTURE_SECONDS (default 90) three safekeepers on loopback are killed, 
 and cut off or stalled one way or both ways by a proxy, one at a time and two at a time; now and then the compute or the
 broker is killed, too. Clients make transfers and append to lists throughout. Afterwards nothing that was acknowledged is
 lost, what was seen stays true, and all safekeepers hold the same bytes. NEON_SEED repeats the faults of a run (their
-timing against the load differs).
+timing against the load differs). Two branches write beside it, so that the safekeepers sync on several threads.
 """
 
 import os
@@ -17,7 +17,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests import seeds
+from neon_services.ground import cores
+from neon_services.ground.ids import TimelineId
+from tests import profile, seeds
 from tests.support.cluster import Cluster, Compute, temporary_cluster, wait_until
 from tests.support.histories import Clients
 from tests.support.link_proxy import LinkProxy, Way, proxies
@@ -30,7 +32,8 @@ RECOVERY_S = 90.0
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster]:
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    monkeypatch.setenv(cores.VARIABLE, str(profile.CORES))
     with temporary_cluster("neon-torture-") as running:
         yield running
 
@@ -70,6 +73,7 @@ class Nemesis:
 
     def _kill(self, numbers: list[int]) -> None:
         for number in numbers:
+            assert self.cluster.safekeepers[number].process.running, "a safekeeper has ended by itself"
             self.cluster.safekeepers[number].process.kill()
             self._wait(0, 0.3)
         self._wait(0.1, 2.0)
@@ -133,10 +137,19 @@ class Nemesis:
         self.cluster.broker.start()
 
 
+def neighbour(cluster: Cluster, number: int, seed: int) -> tuple[Compute, Clients]:
+    cluster.create_timeline(timeline := TimelineId.generate(), ancestor=cluster.timeline)
+    (compute := cluster.make_compute(f"neighbour{number}", timeline, max_connections="30", shared_buffers="32MB")).start()
+    (clients := Clients(compute.connect, seed + number)).prepare()
+    clients.start()
+    return compute, clients
+
+
 def test_nothing_acknowledged_is_lost(cluster: Cluster) -> None:
     seed = int(os.environ.get("NEON_TORTURE_SEED", seeds.current()))
     print(f"NEON_SEED={seed} NEON_TORTURE_SECONDS={SECONDS:g}")
     rng = random.Random(seed)
+    neighbours = [neighbour(cluster, number, seed) for number in (1, 2)]
     with proxies([safekeeper.pg_port for safekeeper in cluster.safekeepers]) as links:
         timeouts = {"neon.safekeeper_connect_timeout": "2s", "neon.safekeeper_reconnect_timeout": "200"}
         compute = cluster.make_compute(
@@ -159,6 +172,13 @@ def test_nothing_acknowledged_is_lost(cluster: Cluster) -> None:
             if clients.failure:
                 break
         clients.stop()
+        assert all(member.process.running for member in cluster.safekeepers), "a safekeeper has ended by itself"
+        for other, its_clients in neighbours:
+            its_clients.stop()
+            other.kill_everything()
+            other.wipe()
+            other.start()
+            assert its_clients.verdict() == [] and its_clients.history.acknowledged > sum(nemesis.done.values())
         history = clients.history
         print(f"faults: {dict(nemesis.done)}; clients' errors: {dict(history.errors)}")
         outcomes = Counter(op.outcome.name for ops in (history.transfers, history.appends) for op in ops)
