@@ -60,7 +60,7 @@ def measure():
         compute.query("create table t (id uuid primary key, version int, filler text)")
         compute.query(LOAD.format(1, _ROWS))
         compute.query("analyze t")
-        checkpoint(compute, "wait_until_uploaded=true")
+        checkpoint(compute, "compact=true&force_image_layer_creation=true&wait_until_uploaded=true")
         move_to_minio(cluster, stack)
         times, used = [], []
         for query in (_SCATTERED.format(number << 124) for number in range(1 + _ROUNDS)):

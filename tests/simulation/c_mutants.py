@@ -82,9 +82,9 @@ def library_with(name: str) -> ctypes.CDLL:
         changed, built = Path(directory) / CHANGED.name, Path(directory) / "library.so"
         changed.write_text(source.replace(change.old, change.new))
         others = [path for path in CHANGED.parent.glob("*.c") if path != CHANGED]
-        others += SOURCES.glob("wal/*.c")
+        others += [*SOURCES.glob("wal/*.c"), *SOURCES.glob("threads/*.c")]
         options = ["-shared", "-fPIC", "-O1", "-std=gnu11", "-D_GNU_SOURCE", "-DINVARIANT(condition)="]
-        options += [f"-I{SOURCES / folder}" for folder in (".", "lane", "wal")]
+        options += [f"-I{SOURCES / folder}" for folder in (".", "lane", "threads", "wal")]
         subprocess.run(["cc", *options, "-o", built, changed, *others], check=True)
         library = ctypes.CDLL(str(built))
     library.crc32c_init()  # the scanners that it is given were started by the real library
