@@ -166,6 +166,9 @@ stories: lab-check packages venv ext ## Long stories of operators on hosts of th
 bench: venv ext ## Measure what docs/performance.md reports (25 minutes; needs a quiet machine)
 	python -m tests.benchmarks
 
+ceilings: venv ext ## Project what each service could do with many cores of this machine's speed (2 minutes; needs a quiet machine)
+	python -m tests.benchmarks.bench_ceilings
+
 scale: venv ext ## Print what grows with the projects and with a database, on a slow bucket (PROJECTS=20 and ten times as many, GIGABYTES=2; 30 minutes)
 	python -m tests.benchmarks.bench_control_plane
 	python -m tests.benchmarks.bench_layer_map
@@ -187,4 +190,4 @@ reference: venv ## Regenerate the tables and the OpenAPI document in docs/refere
 include libraries.mk lab.mk
 .PHONY: help venv packages lint lint-python lint-javascript lint-playbooks check check-parts check-unit check-simulation check-style
 .PHONY: flaky release-gate rotation test test-parts test-packages test-venv test-hosts test-playbooks test-processes
-.PHONY: test-major test-other-major test-differential shard shards affected test-all suites history stories bench simulate soak mutations reference
+.PHONY: test-major test-other-major test-differential shard shards affected test-all suites history stories bench ceilings simulate soak mutations reference

@@ -9,7 +9,9 @@ import time
 
 _RUN = {
     "commit": "--commits 5000",
-    "ceilings": "--cores 32",
+    "ceilings --release 0.5.0": "",
+    "ceilings": "",
+    "ceilings --cores 16": "",
     "syncs": "",
     "merge": "",
     "zones": "--round-trip-ms 50 --seconds 2 --bulk-mb 16",

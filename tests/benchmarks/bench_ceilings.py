@@ -15,9 +15,11 @@ import os
 import random
 import re
 import signal
+import statistics
 import subprocess
 import sys
 import tempfile
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -27,7 +29,7 @@ from neon_services.ground import cores
 from neon_services.local.services import http
 from tests.benchmarks.thread_times import POOLS, Meter, busiest, total
 from tests.releases import RELEASES, released_python, released_tree
-from tests.support.local_support import Local
+from tests.support.local_support import Local, execute
 
 _TABLES = """create table accounts (id int primary key, n int, x text) with (autovacuum_enabled = off);
 create table history (id int, at timestamptz) with (autovacuum_enabled = off)"""
@@ -36,7 +38,7 @@ _WRITE = _READ.replace("select", "begin;\nupdate accounts set n = n + 1 where id
     "insert into history values (:id, now());\nend;\n"
 )
 _INGEST, _DECODER = "MB of WAL", "decode"
-_CLIENTS, _LOGINS = 16, 200
+_CLIENTS, _LOGINS, _WAKES = 16, 200, 11
 
 
 @contextlib.contextmanager
@@ -81,16 +83,19 @@ class Workloads:
         Meter(self._local.popen.pid).settle()
         meter = Meter(self._local.popen.pid)
         with meter.sampling():
+            began = time.monotonic()
             units = work()
+            took_s = time.monotonic() - began
         meter.settle()
         roles = meter.by_role()
-        print(f"\n{f'{title}: {units:,.0f} {unit}':44}{'busiest':>10}{'in sequence':>13}{'all':>10}{'ceiling':>12}")
+        print(f"\n{title}: {units:,.0f} {unit} in {took_s:.2f} s, or {units / took_s:,.1f}/s here")
+        print(f"  {'microseconds for each':24}{'busiest':>12}{'in sequence':>13}{'all':>12}{'ceiling':>14}")
         for role, threads in reversed(roles.items()):
-            if total(threads) > 0.02 * max(map(total, roles.values())):
+            if total(threads) > 0.04 * max(map(total, roles.values())):
                 times = [busiest(threads), in_sequence(role, threads, unit), total(threads)]
                 first, second, third = (f"{1e6 * seconds / units:,.1f}" for seconds in times)
                 ceiling = "" if role in POOLS else f"{units / times[1]:,.0f}/s"
-                print(f"  {role + ', in us for each':42}{first:>10}{second:>13}{third:>10}{ceiling:>12}", flush=True)
+                print(f"  {role:24}{first:>12}{second:>13}{third:>12}{ceiling:>14}", flush=True)
         return roles
 
     def _wal_of(self, write):
@@ -113,15 +118,18 @@ class Workloads:
         statement = "update accounts set n = n + 1"
         self._measure("UPDATE of all rows", _INGEST, lambda: self._wal_of(lambda: self._session.execute(statement)))
 
-    def _new_branch(self):
-        """Its connection string. After a suspension, the old endpoint would adopt its cache."""
+    def _api(self, method, path, body=None):
         url, key = re.search(r"http://\S+/api/v2", self._local.text)[0], (self._local.data / "api-key").read_text().strip()
         project = http("GET", f"{url}/projects", token=key)["projects"][0]["id"]
-        made = http("POST", f"{url}/projects/{project}/branches", {"endpoints": [{"type": "read_write"}]}, token=key)
-        return re.sub(r"ep-[a-z0-9-]+", made["endpoints"][0]["id"], self._uri)
+        return http(method, f"{url}/projects/{project}{path}", body, token=key)
+
+    def _new_branch(self):
+        """Its endpoint's ID and connection string. After a suspension, the old endpoint would adopt its cache."""
+        (endpoint,) = self._api("POST", "/branches", {"endpoints": [{"type": "read_write"}]})["endpoints"]
+        return endpoint["id"], re.sub(r"ep-[a-z0-9-]+", endpoint["id"], self._uri)
 
     def scan(self):
-        with psycopg.connect(self._new_branch(), autocommit=True) as reader:
+        with psycopg.connect(self._new_branch()[1], autocommit=True) as reader:
             reader.execute("set max_parallel_workers_per_gather = 0; set jit = off")
             (pages,) = reader.execute("select pg_relation_size('accounts') / 8192").fetchone()
 
@@ -136,13 +144,16 @@ class Workloads:
             f"  the pageserver's busiest thread took {busiest(cold['pageserver']) / busiest(warm['Postgres']):.1f} warm scans"
         )
 
-    def _pgbench(self, script):
-        argv = ["pgbench", "-n", "-Mprepared", f"-c{_CLIENTS}", f"-T{self._seconds}", "-f-", self._uri]
+    def _pgbench(self, script, clients=_CLIENTS):
+        argv = ["pgbench", "-n", "-Mprepared", f"-c{clients}", f"-T{self._seconds}", "-f-", self._uri]
         said = subprocess.check_output(argv, input=script.format(rows=self._rows), text=True)
         return int(re.search(r"actually processed: (\d+)", said)[1])
 
     def write(self):
         self._measure("small writes", "transactions", lambda: self._pgbench(_WRITE))
+
+    def commit(self):
+        self._measure("one client's inserts", "commits", lambda: self._pgbench("insert into history values (1)", 1))
 
     def read(self):
         threads = self._measure("small reads", "queries", lambda: self._pgbench(_READ))["proxy"]
@@ -153,6 +164,15 @@ class Workloads:
             closed = (clients.submit(lambda: psycopg.connect(self._uri).close()) for _ in range(_LOGINS))
             self._measure("logins", "logins", lambda: len([one.result() for one in list(closed)]))
 
+    def wake(self):
+        (endpoint, uri), times = self._new_branch(), []
+        for _ in range(_WAKES):
+            self._api("POST", f"/endpoints/{endpoint}/suspend")
+            began = time.monotonic()
+            execute(uri, "select 1")
+            times.append(time.monotonic() - began)
+        print(f"\na wake: {statistics.median(times):.3f} s here")
+
 
 def main():
     known = [name for name in vars(Workloads) if not name.startswith("_")]
@@ -161,7 +181,7 @@ def main():
     parser.add_argument("--cores", type=int, help="start the threads of a host with so many (default: this host's)")
     parser.add_argument("--release", choices=list(RELEASES)[-1:], help="measure that release instead of the working tree")
     parser.add_argument("--rows", type=int, default=600_000)
-    parser.add_argument("--seconds", type=int, default=10, help="of each run of pgbench")
+    parser.add_argument("--seconds", type=int, default=5, help="of each run of pgbench")
     arguments = parser.parse_args()
     if unknown := set(arguments.workloads).difference(known):
         sys.exit(f"error: there is no workload {min(unknown)}: choose from {', '.join(known)}")
