@@ -29,18 +29,12 @@
 #define SLEEPS_MAX 255
 #define PART_US 200				/* less work is not worth waking a thread */
 
-typedef struct Part
-{
-	Reader		reader;
-	Read	   *reads;
-	size_t		count;
-	uint64_t	took_us;
-} Part;
+/* Of all connections: they share the threads that one may have, so that many scans at once cost no more than without them. */
+static int	further_parts;
 
 typedef struct Stream
 {
-	Reader	   *reader;			/* of the first part, which also reads sizes */
-	Part	   *parts;
+	Reader		reader;
 	int			most_parts;
 	uint64_t	page_ns;		/* what a page of the last batch cost */
 	int			socket;
@@ -65,7 +59,7 @@ read_size(Stream *stream, const Read *page)
 	if (last->status == READ_LEFT || last->key_hi != size.key_hi || last->key_lo != size.key_lo || last->lsn != size.lsn)
 	{
 		*last = size;
-		reader_read(stream->reader, last, 1);
+		reader_read(&stream->reader, last, 1);
 		if (last->status == READ_MISSING)
 			stream->blocks = 0;
 	}
@@ -90,7 +84,7 @@ prepare(Stream *stream, const uint8_t *request, uint64_t last_record_lsn, uint64
 		return false;
 	*read = (Read) {spc << 40 | db << 8 | rel >> 24, rel << 40 | fork << 32 | block,
 	wanted < last_record_lsn ? wanted : last_record_lsn, answer + stream->answer_head, READ_LEFT};
-	if ((read->lsn != *kept_lsn && !reader_keeps(stream->reader, read->lsn)) || !read_size(stream, read))
+	if ((read->lsn != *kept_lsn && !reader_keeps(&stream->reader, read->lsn)) || !read_size(stream, read))
 		return false;
 	*kept_lsn = read->lsn;
 	if (block >= stream->blocks)
@@ -158,31 +152,48 @@ count_batch(PagestreamStatistics *statistics, size_t pages, uint64_t microsecond
 	statistics->microseconds += microseconds;
 }
 
-static void
-read_part(void *parts, int number)
+typedef struct Batch
 {
-	Part	   *part = (Part *) parts + number;
+	Reader	   *reader;			/* the connection's, for the first part */
+	const Timeline *timeline;
+	Read	   *reads;
+	size_t		count;
+	size_t		parts;
+	uint64_t	took_us;		/* of all parts together */
+} Batch;
+
+static void
+read_part(void *context, int part)
+{
+	Batch	   *batch = context;
+	size_t		first = batch->count * (size_t) part / batch->parts,
+				count = batch->count * (size_t) (part + 1) / batch->parts - first;
 	uint64_t	begun_us = now_us();
 
-	reader_read(&part->reader, part->reads, part->count);
-	part->took_us = now_us() - begun_us;
+	if (part == 0)
+		reader_read(batch->reader, batch->reads, count);
+	else
+		timeline_read(batch->timeline, NULL, batch->reads + first, count, true, NULL);
+	__atomic_add_fetch(&batch->took_us, now_us() - begun_us, __ATOMIC_RELAXED);
 }
 
 static void
 read_in_parts(Stream *stream, Read *reads, size_t count)
 {
-	size_t		worth = count * stream->page_ns / (1000 * PART_US),
-				parts = MIN(MIN(MAX(worth, 1), count), (size_t) stream->most_parts);
+	int			wanted = (int) MIN(count * stream->page_ns / (1000 * PART_US), count) - 1,
+				taken = __atomic_load_n(&further_parts, __ATOMIC_RELAXED),
+				further;
+	Batch		batch = {&stream->reader, stream->reader.timeline, reads, count, 1, 0};
 
-	for (size_t i = 0; i < parts; i++)
-	{
-		stream->parts[i].reads = reads + count * i / parts;
-		stream->parts[i].count = count * (i + 1) / parts - count * i / parts;
-	}
-	pool_run((int) parts, read_part, stream->parts);
-	stream->page_ns = 0;
-	for (size_t i = 0; i < parts; i++)
-		stream->page_ns += 1000 * stream->parts[i].took_us / count;
+	do
+		further = MAX(0, MIN(wanted, stream->most_parts - 1 - taken));
+	while (further > 0 &&
+		   !__atomic_compare_exchange_n(&further_parts, &taken, taken + further, true, __ATOMIC_RELAXED, __ATOMIC_RELAXED));
+	batch.parts += (size_t) further;
+	pool_run((int) batch.parts, read_part, &batch);
+	if (further > 0)
+		__atomic_sub_fetch(&further_parts, further, __ATOMIC_RELAXED);
+	stream->page_ns = count > 0 ? 1000 * batch.took_us / count : 0;
 }
 
 /* Answer these requests as far as possible; how many, or -1 when the connection is broken. */
@@ -194,7 +205,7 @@ answer_batch(Stream *stream, const uint8_t *requests, size_t count)
 				prepared = 0,
 				done = 0;
 	uint64_t	begun_us = now_us(),
-				last_record_lsn = PUBLISHED(stream->reader->timeline->last_record_lsn),
+				last_record_lsn = PUBLISHED(stream->reader.timeline->last_record_lsn),
 				kept_lsn = UINT64_MAX;
 
 	while (prepared < count && prepare(stream, requests + prepared * stream->request_bytes, last_record_lsn, &kept_lsn,
@@ -291,19 +302,14 @@ pagestream_serve(const Timeline *timeline, int socket, int version, int idle_ms,
 
 	stream.request_bytes = FRAME_HEAD + 1 + (version >= 3 ? REQUEST_ID : 0) + FIELDS;
 	stream.answer_head = version >= 3 ? stream.request_bytes : FRAME_HEAD + 1;
-	INVARIANT(filled <= PAGESTREAM_INPUT_BYTES && most_parts >= 1);
+	INVARIANT(filled <= PAGESTREAM_INPUT_BYTES);
 	stream.answers = malloc(PAGESTREAM_BATCH * (stream.answer_head + PAGE_BYTES));
-	stream.parts = calloc((size_t) most_parts, sizeof(Part));
-	if (stream.answers != NULL && stream.parts != NULL)
+	if (stream.answers != NULL)
 	{
-		for (int i = 0; i < most_parts; i++)
-			reader_begin(&stream.parts[i].reader, timeline, NULL, true);
-		stream.reader = &stream.parts[0].reader;
+		reader_begin(&stream.reader, timeline, NULL, true);
 		left = serve(&stream, idle_ms, input, filled);
-		for (int i = 0; i < most_parts; i++)
-			reader_end(&stream.parts[i].reader);
+		reader_end(&stream.reader);
 	}
-	free(stream.parts);
 	free(stream.answers);
 	return left;
 }

@@ -24,7 +24,7 @@ RACES = {
     "ingest without the lock": ("load", "memory_index.c", "rwlock_wrlock(&index->lock)", "rwlock_rdlock(&index->lock)"),
     "a view is freed while it is read": ("load", "epochs.c", "entered != 0 && entered < oldest", "entered == UINT64_MAX"),
     "a cache entry is freed without order": ("load", "cache.c", "1, __ATOMIC_ACQ_REL)", "1, __ATOMIC_RELAXED)"),
-    "the parts of a batch overlap": ("load", "pagestream.c", "reads = reads + count * i / parts", "reads = reads"),
+    "the parts of a batch overlap": ("load", "pagestream.c", "batch->reads + first", "batch->reads"),
     "syncing lanes list themselves without order": ("appends", "loop.c", _TOUCH, "lane->loop->touched++"),
     "the loop goes on before the syncs end": ("appends", "pool.c", "while (job.ended < parts)", "while (job.ended < 1)"),
     "a session is added outside the lock": ("sessions", "relay.c", _LIST, "\n".join(reversed(_LIST.split("\n")))),

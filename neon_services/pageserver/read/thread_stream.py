@@ -12,7 +12,7 @@ from neon_services.pageserver.read.thread_reads import ThreadReads
 
 INPUT_BYTES = 16 * 1024
 _BATCH = 32
-_PARTS_MAX = 16  # threads that read one costly batch. Half of the cores stay for other connections.
+_PARTS_MAX = 16  # threads for costly batches, which all connections share
 _TIME_BUCKETS = 16
 
 
