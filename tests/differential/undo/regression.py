@@ -32,6 +32,10 @@ _WRITES = re.compile(rb"(?is)\s*(begin|start|insert|update|delete|merge|truncate
 _INSERT = re.compile(rb"(?i)\s*insert\s+into\s+([\w.]+)[^;]*\bvalues\b(?![^;]*conflict)")
 _TABLES = """select format('%I.%I', nspname, relname) from pg_class c join pg_namespace n on n.oid = relnamespace
 where relkind = 'r' and relpersistence = 'p' and c.oid >= 16384"""
+#: Those that a test can write: what it makes, what it names, and the children of that.
+_OF_TEST = """with recursive own(oid) as (select oid from pg_class where oid > %s::oid or relname = any (%s)
+  union select inhrelid from pg_inherits join own on inhparent = own.oid)
+select format('%%I.%%I', nspname, relname) from own join pg_class using (oid) join pg_namespace n on n.oid = relnamespace"""
 _DIGEST = "select {}, count(*), sum(hashtextextended(row(t.*)::text, 0)::numeric) from only {} t"
 _IS_IDLE = (
     "select xact_start is null from pg_stat_activity where application_name = 'suite' and backend_type = 'client backend'"
@@ -46,11 +50,11 @@ def contents(session, labels=None):
 
 
 def _digests(session, labels):
-    """The suite damages some tables on purpose, which are left out."""
+    """The suite damages some tables on purpose, or lets their indexes raise errors. Those are left out."""
     query = " union all ".join(_DIGEST.format(at, label) for at, label in enumerate(labels))
     try:
         return {labels[at]: digest for at, *digest in session.execute(query.encode())}
-    except psycopg.DataError:
+    except (psycopg.DataError, psycopg.ProgrammingError):
         half = len(labels) // 2
         return _digests(session, labels[:half]) | _digests(session, labels[half:]) if half else {}
 
@@ -64,12 +68,16 @@ class Judge:
     def is_between_transactions(self):
         return all(is_idle for (is_idle,) in self._session.execute(_IS_IDLE))
 
+    def begin_test(self, script):
+        (last_oid,) = self._session.execute("select max(oid)::bigint from pg_class").fetchone()
+        self._scope = str(last_oid), sorted(set(re.findall(r"\w+", script.read_text(errors="replace").lower())))
+
     def begin(self):
         (self._since,) = self._session.execute("select pg_current_wal_flush_lsn()::text").fetchone()
-        self._before = contents(self._session)
+        self._before = contents(self._session, {label for (label,) in self._session.execute(_OF_TEST, self._scope)})
 
     def end(self, what):
-        after = contents(self._session)
+        after = contents(self._session, self._before)
         if not (changed := {label for label, digest in self._before.items() if after.get(label) != digest}):
             return
         where = {"database_name": _DATABASE, "since": self._since, "limit": 10_000}
@@ -81,13 +89,11 @@ class Judge:
         }
         is_trial = self.verdicts.total() % 2 == 0
         self.transactions += len(body["transaction_ids"])
-        report = "no transaction is listed"
-        if body["transaction_ids"]:
-            report = ask(self._project, "undo", **body, trial=is_trial, skip_conflicts=True)
         try:
+            report = ask(self._project, "undo", **body, trial=is_trial, skip_conflicts=True)
             verdict = report if isinstance(report, str) else self._verdict(report, changed, is_trial)
-        except psycopg.Error as error:
-            verdict = f"the SQL fails: {error}"
+        except (psycopg.Error, OSError) as error:
+            verdict = f"the request or the SQL fails: {error}"
         if "has damaged text" in verdict:  # the test "encoding" stores invalid UTF-8 with a function in C
             verdict, report = "left out", {"conflicts": [], "notes": [verdict]}
         is_fine = verdict in ("equal", "conflicts", "left out")
@@ -132,6 +138,7 @@ def _statements(psql):
 def run_test(project, judge, script, environment, is_chosen):
     login = psycopg.conninfo.make_conninfo(project.conninfo("root", database=_DATABASE), application_name="suite")
     series = None
+    judge.begin_test(script)
     argv, what = ["psql", "-Xqs", "--output=/dev/null", "--file", script, login], ""
     with subprocess.Popen(
         argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment
@@ -153,6 +160,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--share", type=float, default=1, help="of the transactions, chosen by NEON_SEED")
     parser.add_argument("tests", nargs="*", help="judge only these, and run the earlier ones for their tables")
+    parser.add_argument("--first", metavar="TEST", help="judge this one and all later ones")
     arguments, choose = parser.parse_args(), random.Random(seeds.current())
     with running_whole("undo-regress") as whole, tempfile.TemporaryDirectory() as scratch:
         source, project = fetch_tests(whole.major) / "regress", ApiProject(whole)
@@ -164,8 +172,9 @@ def main():
         environment |= {"PG_DLSUFFIX": ".so", "PGDATESTYLE": "Postgres, MDY", "PGTZ": "PST8PDT"}
         names = " ".join(re.findall(r"(?m)^test: (.*)", (source / "parallel_schedule").read_text())).split()
         judge = Judge(project)
-        for name in names[: max(map(names.index, arguments.tests or names)) + 1]:
-            share = arguments.share * (name in (arguments.tests or names))
+        judged = names[names.index(arguments.first) :] if arguments.first else arguments.tests or names
+        for name in names[: max(map(names.index, judged)) + 1]:
+            share = arguments.share * (name in judged)
             run_test(project, judge, source / f"sql/{name}.sql", environment, lambda share=share: choose.random() < share)
             print(f"{name}: {judge.transactions} {dict(judge.verdicts)}", file=sys.stderr, flush=True)
     print(f"{judge.transactions} transactions in these undos: {dict(judge.verdicts)}")
