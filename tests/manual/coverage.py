@@ -41,7 +41,7 @@ NOT_RUN = {
     "make release-gate LIST=yes": "as make release-gate",
     "make rotation": "as make release-gate",
     "make bench": "it runs benchmarks",
-    "make ceilings": "it runs a benchmark",
+    "sudo make ceilings": "it runs a benchmark",
     "make scale": "it runs benchmarks",
     "make soak": "the shard `simulation` runs six days of its four weeks",
 }
