@@ -17,6 +17,7 @@ Invariants while anything may break:
 And when nothing breaks any more: see ``unrest``.
 """
 
+import itertools
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -136,6 +137,13 @@ class Judge:
                 yield "generations grow", f"from {before.generation} to {project.generation}"
             if project.pageserver != before.pageserver and project.generation == before.generation:
                 yield "generations grow", f"it moved and is still in generation {project.generation}"
+
+    def check_no_return(self, first: int) -> None:
+        """From the state with that number on, no project returns to a pageserver that it has left."""
+        for project_id in self.state.projects:
+            places = (state.projects[project_id].pageserver for state in self.states[first:])
+            if len(way := [place for place, _ in itertools.groupby(places)]) > len(set(way)):
+                self.world.fail("work never moves back and forth", "project %s was on the pageservers %s", project_id, way)
 
     def check_passwords(self) -> None:
         """Where no change is due, the passwords in the log are those in the data."""
@@ -265,7 +273,7 @@ class Judge:
             yield from self._differences_of_endpoints(host)
         load = {i: sum(project.pageserver == i for project in tenants.values()) for i in self.state.pageservers}
         movable = [load[project.pageserver] for project in tenants.values() if not project.placed]
-        if max(movable, default=0) > min(load.values()) + 1:
+        if not world.profile.wal_rates and max(movable, default=0) > min(load.values()) + 1:
             yield f"pageservers are not evenly full: {load}"
 
     def _unfinished(self, project: Project) -> Iterator[str]:

@@ -46,8 +46,9 @@ class Pageserver(Node):
     async def _re_attach(self, start: int) -> None:
         """Ask for tenants until somebody answers."""
         world = self.world
+        body = {"node_id": self.number, "cores": world.profile.cores[self.number - 1]}
         while True:
-            answer = await world.ask("POST", "/upcall/v1/re-attach", {"node_id": self.number}, timeout_s=10)
+            answer = await world.ask("POST", "/upcall/v1/re-attach", body, timeout_s=10)
             if start != self.starts:
                 return
             if answer is not None and answer[0] == 200:

@@ -1,7 +1,7 @@
 """What breaks in one schedule of the control plane, and how often; and what it did."""
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(slots=True)
@@ -29,6 +29,9 @@ class Profile:
     bucket_late: float
     bucket_delay_s: tuple[float, float]
     weights: dict[str, float]
+    #: Each project writes one of these numbers of bytes of WAL a second, and the pageservers have these cores, in their order.
+    wal_rates: tuple[float, ...] = ()
+    cores: tuple[int, ...] = (0, 0, 0)
 
     @classmethod
     def draw(cls, rng: random.Random) -> "Profile":
@@ -68,6 +71,12 @@ class Profile:
             },
         )
 
+    @classmethod
+    def draw_with_load(cls, rng: random.Random) -> "Profile":
+        """Choose a profile with busy and quiet projects, on pageservers of different sizes."""
+        cores = tuple(rng.choice((2, 8, 32)) for _ in range(3))
+        return replace(cls.draw(rng), think_s=0.5, wal_rates=(0, 1e5, 4e6, 9e6, 3e7), cores=cores)
+
 
 @dataclass(slots=True)
 class Stats:
@@ -89,6 +98,7 @@ class Stats:
     connections: int = 0
     starts: int = 0  #: of computes
     moves: int = 0  #: of tenants, to another pageserver
+    moves_for_wal: int = 0
     moved_endpoints: int = 0  #: to another host
     re_attached: int = 0  #: pageservers that started again
     pulls: int = 0  #: timelines that a safekeeper got later

@@ -15,6 +15,7 @@ from neon_services.control_plane.reconcile import plans, rebalance
 from neon_services.control_plane.state import log as control_log
 from neon_services.control_plane.state import secrets
 from neon_services.control_plane.state.log import SNAPSHOTS, ControlLog
+from neon_services.control_plane.state.wal_rates import WalRates
 from neon_services.ground import supervision
 from neon_services.ground.errors import NeonError
 from simulation.bucket import BucketClient, BucketFaults
@@ -54,6 +55,7 @@ class World(Schedule):
         self.commits: Counter[Name] = Counter()  #: acknowledged, by timeline
         self.offloaded: dict[Name, int] = {}  #: of these, in the bucket
         self.lost = False  #: everything else, until an operator has brought it back
+        self.wal_rates = WalRates()
         self.judge = Judge(self)
         self.pageservers = [Pageserver(self, number + 1) for number in range(profile.pageservers)]
         self.safekeepers = [Safekeeper(self, number + 1) for number in range(profile.safekeepers)]
@@ -97,6 +99,8 @@ class World(Schedule):
                     self.stats.deaths_after_writing += 1
                     self.clock.after(0, host.kill)
         self.stats.decisions += 1
+        for project_id in self.judge.state.projects if self.profile.wal_rates else ():
+            self.wal_rates.by_project.setdefault(project_id, self.random.choice(self.profile.wal_rates))
 
     # -- the schedule
 
@@ -169,6 +173,8 @@ class World(Schedule):
         for path, body in requests:
             while (answer := await self.ask("POST", f"/control/v1/{path}", body)) is None or answer[0] != 200:
                 assert answer is None or answer[0] == 0, answer
+        for node in self.pageservers if any(self.profile.cores) else ():
+            node.started()  # it tells its cores when it asks for its tenants
 
     # -- what breaks
 
@@ -293,12 +299,13 @@ class World(Schedule):
 
     def _check_rest(self) -> None:
         """Where nothing happens nothing is decided, once requests from before are over."""
-        limit_s, decisions = self.clock.now + HEALING_LIMIT_S, 0
+        limit_s, decisions, first = self.clock.now + HEALING_LIMIT_S, 0, len(self.judge.states) - 1
         while len(self.judge.states) > decisions:
             if self.clock.now > limit_s:
                 self.fail("what is at rest stays so", "decisions go on though nothing happens")
             decisions = len(self.judge.states)
             self.let_pass(_CALM_S)
+            self.judge.check_no_return(first)
 
     def _look(self) -> None:
         self._at_rest = self.judge.unrest() is None
@@ -314,6 +321,7 @@ class World(Schedule):
             for project_id in before.projects.keys() & after.projects.keys():
                 old, new = before.projects[project_id], after.projects[project_id]
                 stats.moves += old.pageserver != new.pageserver
+                stats.moves_for_wal += new.moved_for_wal_at > old.moved_for_wal_at
                 stats.memberships += sum(
                     timeline.safekeepers != new.timelines[i].safekeepers
                     for i, timeline in old.timelines.items()

@@ -8,8 +8,11 @@ import os
 
 import pytest
 
+from neon_services.control_plane.reconcile import rebalance
 from simulation.campaign import Subject, run_campaign
 from simulation.control_plane.campaign import CONTROL_PLANE
+from simulation.control_plane.profile import Profile
+from simulation.control_plane.world import World
 from simulation.page_store.campaign import PAGE_STORE
 from tests import seeds
 
@@ -29,6 +32,23 @@ def test_schedules(subject: Subject, divisor: int) -> None:
     assert not replays, "\n".join(replays)
     assert outcome.schedules == count
     assert not outcome.too_little(), "\n".join(outcome.too_little())
+
+
+def _moves_under_load():
+    return [World(seed, draw=Profile.draw_with_load).run().moves_for_wal for seed in range(FIRST, FIRST + 24)]
+
+
+@pytest.mark.long
+def test_busy_projects_move_and_come_to_rest():
+    assert sum(map(bool, _moves_under_load())) >= 4
+
+
+@pytest.mark.long
+def test_the_simulation_notices_busy_projects_that_move_back_and_forth(monkeypatch):
+    monkeypatch.setattr(rebalance, "STAY_S", 0)
+    monkeypatch.setattr(rebalance, "_MARGIN", 1.5)
+    with pytest.raises(AssertionError, match=r"back and forth|as it was decided"):
+        _moves_under_load()
 
 
 @pytest.mark.long
