@@ -193,7 +193,7 @@ def make_postgres_settings(
     if spec.endpoint_id:  # the proxy is the only way in, also for a superuser who wants to take ALTER SYSTEM back
         forced |= {name: values[name] for name in ("listen_addresses", "ssl") if name in values}
     forced |= standby
-    defaults = _DEFAULTS | _wal_sizes(disk_bytes, spec.memory_limit_mb)
+    defaults = _DEFAULTS | _wal_sizes(disk_bytes, spec.memory_limit_mb or spec.memory_mb)
     defaults |= {name: value for loaded in preload for name, value in _LIBRARY_DEFAULTS.get(loaded, {}).items()}
     defaults |= {"neon.memory_limit": f"{spec.memory_limit_mb}MB"} if spec.memory_limit_mb else {}
     workers = _OWN_WORKERS + workers_of(preload)

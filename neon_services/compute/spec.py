@@ -74,6 +74,7 @@ class ComputeSpec:
     keep_sessions: bool = False  #: ours; a planned stop drains the sessions first
     memory_limit_mb: int = 0  #: ours; not a setting, which the library of an earlier release would refuse in a reload
     history: Order | None = None  #: ours; do not serve, but answer this
+    memory_mb: int = 0  #: ours; the memory of the endpoint's size, where nothing limits it
 
     @property
     def is_read_only(self) -> bool:
@@ -156,6 +157,7 @@ def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
         history=given.history,
         keep_sessions=given.keep_sessions,
         memory_limit_mb=given.memory_limit_mb,
+        memory_mb=given.memory_mb,
     )
 
 

@@ -104,6 +104,7 @@ class Spec(Struct):
     history: Order | None = None
     keep_sessions: bool = False
     memory_limit_mb: Count = 0
+    memory_mb: Count = 0
 
 
 class Jwks(Struct):

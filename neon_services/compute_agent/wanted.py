@@ -201,9 +201,8 @@ class EndpointFile:
             local |= {"ssl": "on", "ssl_cert_file": str(directory / TLS_FILE), "ssl_key_file": str(directory / TLS_FILE)}
         defaults = self.start_settings | host.machine.live_settings(self.wanted.compute_units)
         first, last = ([{"name": n, "value": v, "vartype": "string"} for n, v in part.items()] for part in (defaults, local))
-        if host.limits_memory:
-            limit = min(int(self.wanted.compute_units * UNIT_MEMORY_BYTES), host.machine.memory_bytes)
-            spec = spec | {"memory_limit_mb": limit >> 20}
+        memory_mb = min(int(self.wanted.compute_units * UNIT_MEMORY_BYTES), host.machine.memory_bytes) >> 20
+        spec = spec | {"memory_limit_mb" if host.limits_memory else "memory_mb": memory_mb}
         whole = {
             **self.wanted.config,
             "spec": {**spec, "cluster": {**cluster, "settings": [*first, *(cluster.get("settings") or []), *last]}},

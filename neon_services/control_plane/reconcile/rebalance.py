@@ -43,8 +43,13 @@ class Health:
     doubtful: frozenset[int] = frozenset()  #: not gone yet, and no place to go to either
 
 
-def choose_moves(state: State, health: Health, now: float, rates: Rates = _NO_RATES) -> dict[str, int]:
-    """Where projects are to go. Without a pageserver to go to they stay."""
+def choose_moves(
+    state: State, health: Health, now: float, rates: Rates = _NO_RATES, estimates: Rates = _NO_RATES
+) -> dict[str, int]:
+    """Where projects are to go. Without a pageserver to go to they stay.
+
+    ``estimates`` stand in while there are no ``rates``. They move no project, but keep a busy one from moving as a quiet one.
+    """
     load = tenants_by_pageserver(state)
     lost, drained, under_way = list[str](), list[str](), 0
     rebooting = {node.host for node in state.pageservers.values() if node.until_restart}
@@ -93,7 +98,8 @@ def choose_moves(state: State, health: Health, now: float, rates: Rates = _NO_RA
         if not _is_worth_it(crowded(source)[0], with_one_more(target)[0]):
             break
         # If another pageserver gave instead, its tenant would move back once these have become quiet.
-        if (quiet := next((i for i in reversed(movable[source]) if rates.get(i, 0) < BUSY_TENANT), None)) is None:
+        quiet = next((i for i in reversed(movable[source]) if rates.get(i, estimates.get(i, 0)) < BUSY_TENANT), None)
+        if quiet is None:
             break
         movable[source].remove(quiet)
         moves[quiet] = target
@@ -154,9 +160,11 @@ def _is_worth_it(source: float, target_afterwards: float) -> bool:
     return source > target_afterwards
 
 
-def move_tenants(state: State, health: Health, now: float, rates: Rates = _NO_RATES) -> dict[str, int]:
+def move_tenants(
+    state: State, health: Health, now: float, rates: Rates = _NO_RATES, estimates: Rates = _NO_RATES
+) -> dict[str, int]:
     """Do that in a draft."""
-    moves = choose_moves(state, health, now, rates)
+    moves = choose_moves(state, health, now, rates, estimates)
     for project_id, target in moves.items():
         project = state.projects[project_id]
         if project.pageserver in health.gone:
@@ -167,3 +175,14 @@ def move_tenants(state: State, health: Health, now: float, rates: Rates = _NO_RA
         if rates.get(project_id, 0) >= BUSY_TENANT and not has_to_leave:
             project.moved_for_wal_at, project.counted_on = now, source
     return moves
+
+
+def reason_to_move(state: State, health: Health, project_id: str, rates: Rates) -> str:
+    """Say for the log why a project leaves the pageserver that it has in ``state``."""
+    if (source := state.projects[project_id].pageserver) in health.gone:
+        return f"pageserver {source} is offline"
+    if state.pageservers[source].scheduling == "draining":
+        return f"pageserver {source} is being drained"
+    if (rate := rates.get(project_id, 0)) >= BUSY_TENANT:
+        return f"it writes {rate / 1e6:.2f} MB of WAL a second, and pageserver {source} is busier"
+    return f"pageserver {source} has more than its share of the projects"

@@ -45,7 +45,7 @@ from neon_services.control_plane.reconcile.plans import (
     side_by_side,
     unfinished,
 )
-from neon_services.control_plane.reconcile.rebalance import Health, choose_moves, move_tenants
+from neon_services.control_plane.reconcile.rebalance import Health, choose_moves, move_tenants, reason_to_move
 from neon_services.control_plane.reconcile.removal import any_expired, expire_branches, may_expire
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Project, State
@@ -135,20 +135,18 @@ class Reconciler:
         self._forget_settled(before, seen)
         state = await self._log.read()
         health, now = Health(self._watch.silent(state), seen.locations.keys()), time.time()
-        rates = self.wal_rates.by_project
-        if (moves := choose_moves(state, health, now, rates)) and self.confirm is not None:
+        rates = {"rates": self.wal_rates.by_project, "estimates": self.wal_rates.estimates}
+        if (moves := choose_moves(state, health, now, **rates)) and self.confirm is not None:
             health = await self.confirm(state, health)
-            moves = choose_moves(state, health, now, rates)
+            moves = choose_moves(state, health, now, **rates)
         if moves:
-            moves = await self._log.decide("tenants move", partial(move_tenants, health=health, now=now, rates=rates))
-            FAILOVERS.labels("tenant").inc(
-                sum(state.projects[i].pageserver in health.gone for i in moves if i in state.projects)
-            )
-            log.warning(
-                "%d projects move to other pageservers; failover from offline pageservers: %s",
-                len(moves),
-                sorted(health.gone) or "none",
-            )
+            moves = await self._log.decide("tenants move", partial(move_tenants, health=health, now=now, **rates))
+            for project_id in filter(state.projects.__contains__, moves):
+                is_failover = state.projects[project_id].pageserver in health.gone
+                FAILOVERS.labels("tenant").inc(is_failover)
+                reason = reason_to_move(state, health, project_id, rates["rates"])
+                level = logging.WARNING if is_failover else logging.INFO
+                log.log(level, "project %s moves to pageserver %d, because %s", project_id, moves[project_id], reason)
         if any(node.scheduling == "draining" for node in state.safekeepers.values()):
             await self._log.decide("timelines leave safekeepers that are to go", vacate)
         unsettled = replace(self._log.state, projects=self._unsettled(self._log.state))

@@ -97,6 +97,7 @@ class UsageLedger:
     async def load(self, storage: RemoteStorage) -> None:
         """At the start. Raises RemoteStorageError."""
         self._projects = await _read(storage) or {}
+        self.wal_rates.estimates = dict.fromkeys(self._projects, math.inf)
 
     async def keep_polling(self, control_log: ControlLog, nodes: NodeClient, watch: NodeWatch | None = None) -> None:
         """Until cancelled."""

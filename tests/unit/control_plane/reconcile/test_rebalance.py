@@ -34,7 +34,8 @@ class World:
         self.now += PERIOD_S
         self.totals.update({name: rate * PERIOD_S for name, rate in writing.items()})
         self.rates.note(dict(self.totals), self.now)
-        moves = move_tenants(self.state, Health(frozenset(), self.state.pageservers.keys()), self.now, self.rates.by_project)
+        health = Health(frozenset(), self.state.pageservers.keys())
+        moves = move_tenants(self.state, health, self.now, self.rates.by_project, self.rates.estimates)
         for name in moves:
             self.state.projects[name].attached_generation = self.state.projects[name].generation
         return moves
@@ -68,6 +69,17 @@ def test_a_new_pageserver_relieves_the_busiest_one_within_minutes():
     for _ in range(5):
         world.minute(writing)
     assert max(world.sums(writing)[:2]) <= 10 * MB and world.sums()[2] >= 26
+
+
+def test_after_a_restart_of_the_control_plane_busy_projects_do_not_move_as_quiet_ones():
+    (world := World(2)).add_projects(4)
+    writing = {"2": 0.75 * MB, "3": 0.75 * MB}
+    for _ in range(6):
+        world.minute(writing)
+    world.rates = WalRates()
+    world.add_pageserver(2)
+    moved = Counter(name for _ in range(20) for name in world.minute(writing))
+    assert max(moved.values()) == 1 and world.sums(writing) == [0.75 * MB] * 2
 
 
 @pytest.mark.parametrize("why", ["a burst", "little WAL", "placed by an operator", "alone"])
