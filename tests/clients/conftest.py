@@ -3,7 +3,7 @@ import socket
 import pytest
 
 from neon_services.local.control_plane import ZONE
-from tests.clients import INSTALLED
+from tests.clients import install_neonctl
 from tests.manual.shell import Shell
 from tests.support.api_support import ApiProject
 from tests.support.control_plane_support import LikeLocal, running_whole
@@ -30,19 +30,15 @@ def project(whole):
 
 @pytest.fixture
 def shell(whole, tmp_path):
-    """A user's terminal, with the variables of the manual and no telemetry. npx finds the CLI, and downloads nothing."""
+    """A user's terminal, with the variables of the manual and no telemetry."""
     made = Shell(
         tmp_path,
         HOME=str(tmp_path),
         NEON_API_HOST=f"https://api.{ZONE}/api/v2",
         NEON_API_KEY=whole.control.key,
         NODE_EXTRA_CA_CERTS=str(whole.base / "tls/ca-local.pem"),
-        NO_UPDATE_NOTIFIER="1",
         CHECKPOINT_DISABLE="1",
         DO_NOT_TRACK="1",
-        npm_config_offline="true",
     )
-    made.install("neonctl", "node", INSTALLED / "cli/node_modules/neon/dist/cli.js", "--no-analytics")
-    (tmp_path / "node_modules/.bin").mkdir(parents=True)
-    (tmp_path / "node_modules/.bin/neonctl").symlink_to(tmp_path / ".programs/neonctl")
+    install_neonctl(made)
     return made

@@ -19,7 +19,7 @@ from schemathesis.specs.openapi.checks import response_schema_conformance
 
 from neon_services.control_plane.server import public_application
 from neon_services.local.processes import SCRIPTS
-from tests.clients import INSTALLED
+from tests.clients import INSTALLED, install_neonctl
 from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.support.control_plane_support import Project, Whole, running_whole
@@ -101,13 +101,10 @@ def test_the_command_line(whole: Whole, packages: Path, tmp_path: Path, program:
         assert project.query("select count(*) from orders") == [(0,)]
 
 
-def test_the_commands_of_the_manual(packages: Path, tmp_path: Path) -> None:
+def test_the_commands_of_the_manual(tmp_path: Path) -> None:
     with running_whole("manual-clients") as whole:  # they name no project, so there must be only one
         shell = Shell(tmp_path, HOME=str(tmp_path), NEON_API_HOST=f"{whole.control.url}/api/v2", NEON_API_KEY=whole.control.key)
-        shell.install("neonctl", "node", f"--import={_FILE_CLASS}", packages / "neon/dist/cli.js", "--no-analytics")
-        (tmp_path / "node_modules/.bin").mkdir(parents=True)
-        (tmp_path / "node_modules/.bin/neonctl").symlink_to(tmp_path / ".programs/neonctl")  # so npx downloads nothing
-        shell.environment |= {"NO_UPDATE_NOTIFIER": "1", "npm_config_offline": "true"}
+        install_neonctl(shell)
         project = Project(whole, "shop")
 
         def branch(name: str) -> str:
@@ -144,7 +141,7 @@ def test_the_commands_of_the_manual(packages: Path, tmp_path: Path) -> None:
         shell.run(documented("neonctl branches restore main", then))
         assert count("main") == 1
         project.query("insert into t values (5)")
-        shell.run(documented("npx neonctl branches restore main", then | {"oops": "again"}))
+        shell.run(documented("npx neonctl branches restore main '", then | {"oops": "again"}))
         assert count("main") == 1
         project.api("DELETE", project.path)
         project_id = project.path.rpartition("/")[2]

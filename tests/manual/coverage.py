@@ -5,7 +5,7 @@ import gc
 import re
 from collections import defaultdict
 
-from tests.manual import REPOSITORY, commands, find
+from tests.manual import REPOSITORY, commands, commands_in, find
 from tests.shards import PARTS
 
 #: Developers' commands that CI or a shard runs in other words, or in parts: these words.
@@ -98,6 +98,9 @@ def runners() -> dict[str, list[str]]:
                     found[command].append(str(name))
             except (LookupError, ValueError) as error:
                 raise LookupError(f"{name}: {error}") from None
+        for page in re.findall(r'\btranscript\("([\w/-]+\.md)"', source):
+            for command in commands_in((REPOSITORY / "docs" / page).read_text()):
+                found[command].append(str(name))
     targets, text = run_by_ci()
     for command in commands():
         made = re.fullmatch(r"(?:\w+=\S+ )*make ([a-z-]+)(?: \w+=\S+)*", command)
