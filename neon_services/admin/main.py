@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from neon_services import __version__
-from neon_services.admin import follow, placement, programs, repair, reports, row_history, transfer
+from neon_services.admin import completion, follow, placement, programs, repair, reports, row_history, transfer
 from neon_services.admin.audit import audited
 from neon_services.admin.backup import commands as backup
 from neon_services.admin.client import TOKEN_LIFE_S, Client, read_file, read_local_state
@@ -231,6 +231,10 @@ def make_parser() -> argparse.ArgumentParser:
         help="lifetime of the token (default: %(default)s)",
     )
     _add_programs(command, commands)
+    sub = command(
+        "completion", "print a script with which bash completes these commands", lambda *_: print(completion.script(parser))
+    )
+    sub.set_defaults(find_cluster=lambda _: None)
     return parser
 
 

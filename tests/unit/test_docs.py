@@ -10,7 +10,7 @@ from tests import manual
 from tests.manual import coverage
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-DOCUMENTS = [REPOSITORY / "README.md", REPOSITORY / "CHANGELOG.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
+DOCUMENTS = [*sorted(REPOSITORY.glob("*.md")), *sorted((REPOSITORY / "docs").rglob("*.md"))]
 _NAMED = re.compile(r"[`(]([\w.-]+(?:/[\w.-]+)+/?)[`)]")
 _LINKED = re.compile(r"\]\(([\w./-]+\.md)\)")
 
