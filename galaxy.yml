@@ -17,7 +17,6 @@ build_ignore:
   - lab
   - lab.mk
   - libraries.mk
-  - libraries.mk
   - Makefile
   - molecule
   - simulation
