@@ -30,7 +30,7 @@ _RUN = {
     "site_loss": "--times 3",
     "site_loss --mirror": "--times 2",
     "backup": "--scale 10 --interval 10",
-    "row_history": "",
+    "row_history": "--gigabytes 1 4",
     "undo": "",
     "cutover": "--scale 70",
 }
