@@ -120,7 +120,7 @@ def test_values_in_newer_columns_and_exchanged_unique_values_are_conflicts(shop)
     with pytest.raises(psycopg.Error, match="have changed since"):
         shop.sql(early["sql"])
     late = undo(shop, mistake, skip_conflicts=True)
-    assert [one["reason"] for one in late["conflicts"]] == ["it has a value in a column that was added since"]
+    assert [one["reason"] for one in late["conflicts"]] == ["it has a value in a column that was added since (note)"]
     shop.sql(late["sql"])
     assert shop.sql("table seats order by id") == [(n, n, "later") for n in (1, 2, 3)]
 
