@@ -6,6 +6,7 @@ import re
 from collections import defaultdict
 
 from tests.manual import REPOSITORY, commands, commands_in, find
+from tests.manual.transcript import steps_of
 from tests.shards import PARTS
 
 #: Developers' commands that CI or a shard runs in other words, or in parts: these words.
@@ -99,7 +100,7 @@ def runners() -> dict[str, list[str]]:
             except (LookupError, ValueError) as error:
                 raise LookupError(f"{name}: {error}") from None
         for page in re.findall(r'\btranscript\("([\w/-]+\.md)"', source):
-            for command in commands_in((REPOSITORY / "docs" / page).read_text()):
+            for command in commands_in("".join(f"```\n{block}```\n" for block, _ in steps_of(page))):
                 found[command].append(str(name))
     targets, text = run_by_ci()
     for command in commands():
