@@ -135,16 +135,17 @@ class Reconciler:
         self._forget_settled(before, seen)
         state = await self._log.read()
         health, now = Health(self._watch.silent(state), seen.locations.keys()), time.time()
-        rates = {"rates": self.wal_rates.by_project, "estimates": self.wal_rates.estimates}
-        if (moves := choose_moves(state, health, now, **rates)) and self.confirm is not None:
+        rates, estimates = self.wal_rates.by_project, self.wal_rates.estimates
+        if (moves := choose_moves(state, health, now, rates, estimates)) and self.confirm is not None:
             health = await self.confirm(state, health)
-            moves = choose_moves(state, health, now, **rates)
+            moves = choose_moves(state, health, now, rates, estimates)
         if moves:
-            moves = await self._log.decide("tenants move", partial(move_tenants, health=health, now=now, **rates))
+            move = partial(move_tenants, health=health, now=now, rates=rates, estimates=estimates)
+            moves = await self._log.decide("tenants move", move)
             for project_id in filter(state.projects.__contains__, moves):
                 is_failover = state.projects[project_id].pageserver in health.gone
                 FAILOVERS.labels("tenant").inc(is_failover)
-                reason = reason_to_move(state, health, project_id, rates["rates"])
+                reason = reason_to_move(state, health, project_id, rates)
                 level = logging.WARNING if is_failover else logging.INFO
                 log.log(level, "project %s moves to pageserver %d, because %s", project_id, moves[project_id], reason)
         if any(node.scheduling == "draining" for node in state.safekeepers.values()):
