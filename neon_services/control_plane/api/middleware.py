@@ -100,7 +100,7 @@ class Access:
 
     async def _state(self, request: web.Request, *, is_prompt: bool) -> State:
         if self._makes_a_branch(request):
-            return await self._computes.newest_state(to_decide=True)
+            return await self._computes.state_to_decide()
         if self._log is None or not is_prompt:
             return await self._computes.newest_state()
         if await self._log.read_soon() is None:

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from typing import Any
 from urllib.parse import quote
 
@@ -113,10 +113,17 @@ class Computes:
         """The state as of the last look into the bucket, a few seconds ago at most."""
         return self._log.state
 
-    async def newest_state(self, *, to_decide: bool = False) -> State:
+    async def newest_state(self) -> State:
         """The newest state that can be had: an old one serves when the bucket does not answer."""
+        return await self._or_cached(self._log.read())
+
+    async def state_to_decide(self) -> State:
+        """The same for a request that will decide at once. The decision then saves a read of the bucket."""
+        return await self._or_cached(self._log.prepare())
+
+    async def _or_cached(self, reading: Awaitable[State]) -> State:
         try:
-            return await (self._log.prepare() if to_decide else self._log.read())
+            return await reading
         except RemoteStorageError as error:
             if self._log.number == 0:
                 raise

@@ -87,6 +87,8 @@ class Judge:
             "database_name": _DATABASE,
             "role_name": "root",
         }
+        if not body["transaction_ids"] and changed.isdisjoint(after):
+            return  # it has only renamed these tables
         is_trial = self.verdicts.total() % 2 == 0
         self.transactions += len(body["transaction_ids"])
         try:

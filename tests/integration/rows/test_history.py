@@ -108,6 +108,13 @@ def test_ddl_is_named_and_the_rows_of_dropped_and_truncated_tables_return(shop):
     assert shop.sql("select (select count(*) from orders), count(*) from customers") == [(100, 20001)]
 
 
+def test_a_table_that_was_moved_into_pg_catalog_is_no_catalog(shop):
+    shop.sql("create table moved (id int primary key); insert into moved values (1)")
+    shop.sql("alter table moved set schema pg_catalog", role="root")
+    shop.sql(undo(shop, commit(shop, "delete from moved"))["sql"])
+    assert shop.sql("select id from moved") == [(1,)]
+
+
 def test_values_in_newer_columns_and_exchanged_unique_values_are_conflicts(shop):
     shop.sql("create table seats (id int primary key, place int unique); insert into seats values (1, 1), (2, 2)")
     mistake = commit(

@@ -40,6 +40,7 @@ _READING = {
 _READING |= {"statement_timeout": "0", "idle_session_timeout": "0", "jit": "off", "max_parallel_workers_per_gather": "0"}
 _READING |= {"default_transaction_isolation": r"read\ committed", "standard_conforming_strings": "on", "enable_tidscan": "on"}
 
+FIRST_USER_OID = 16384
 _TABLES = """
 SELECT json_build_object('oid', c.oid::bigint, 'file', pg_relation_filenode(c.oid)::bigint, 'schema', nspname, 'name', relname,
   'label', format('%I.%I', nspname, relname), 'is_logged', relpersistence = 'p',
@@ -91,7 +92,7 @@ class Table(msgspec.Struct, frozen=True):
 
     @property
     def is_system(self) -> bool:
-        return self.schema in ("pg_catalog", "information_schema")
+        return self.oid < FIRST_USER_OID  # not by its schema: a superuser can move a table into pg_catalog
 
     @property
     def is_chunk(self) -> bool:

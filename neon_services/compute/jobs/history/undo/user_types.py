@@ -3,7 +3,7 @@
 import msgspec
 
 from neon_services.compute.jobs.history.difference import array
-from neon_services.compute.jobs.history.past import Past, Table
+from neon_services.compute.jobs.history.past import FIRST_USER_OID, Past, Table
 from neon_services.compute.sessions import column
 
 #: The labels or attribute names of a type. It has no OIDs, because an undo may run on the source of a logical follower.
@@ -20,7 +20,6 @@ SELECT json_build_array(t.oid::bigint, format_type(t.oid, NULL), {NAMES.format("
   array(SELECT attnum FROM pg_attribute WHERE attrelid = t.typrelid AND attnum > 0 AND NOT attisdropped))
 FROM used JOIN pg_type t USING (oid) WHERE typtype IN ('e', 'c')
 """
-_FIRST_USER_OID = 16384
 
 
 class UserType(msgspec.Struct, array_like=True):
@@ -33,7 +32,7 @@ class UserType(msgspec.Struct, array_like=True):
 
 async def user_types(past: Past, table: Table | None) -> dict[int, UserType]:
     """By OID, also those inside arrays, domains, ranges and other composite types."""
-    oids = [one.type_oid for one in table.columns if one.type_oid >= _FIRST_USER_OID] if table else []
+    oids = [one.type_oid for one in table.columns if one.type_oid >= FIRST_USER_OID] if table else []
     found = await column(past.admin, _USED, array([*oids])) if oids else []
     return {one.oid: one for one in msgspec.convert(found, list[UserType])}
 
