@@ -247,6 +247,8 @@ def test_a_publication_that_forbids_the_undo_is_a_conflict(shop):
     shop.sql("create table log (n int); create publication all_of_it for table log")
     mistake = commit(shop, "insert into log values (1)")
     assert "needs a REPLICA IDENTITY" in undo(shop, [mistake])["conflicts"][0]["reason"]
+    for way in ("apply", "file"):
+        assert undo(shop, [mistake], way, skip_conflicts=True)["undo"][0]["skipped"] == 1
     shop.sql("alter table log replica identity full")
     assert undo(shop, [mistake])["undo"][0]["undone"] == 1
 

@@ -209,8 +209,11 @@ class Step:
     def _statements(self) -> Iterator[str]:
         """This order frees unique values first."""
         targets = self.decision.targets
-        deletes = [_delete(one) for one in targets if one.counts.inserted]
-        others = [_update(one, action) for one in targets for action in ("update", "late update") if _settable(one)]
+        # If a publication forbids a statement, all its rows are conflicts, but Postgres would refuse it even without rows.
+        deletable = [one for one in targets if not any(publication.on_delete for publication in one.rules.publications)]
+        updatable = [one for one in targets if not any(publication.on_update for publication in one.rules.publications)]
+        deletes = [_delete(one) for one in deletable if one.counts.inserted]
+        others = [_update(one, action) for one in updatable for action in ("update", "late update") if _settable(one)]
         others += (_insert(one) for one in targets if one.counts.deleted)
         for parts in filter(None, [deletes, others] if self.decision.deletes_first else [deletes + others]):
             chain = (
