@@ -11,7 +11,7 @@ _RUN = {
     "commit": "--commits 5000",
     "ceilings --release 0.5.0": "",
     "ceilings": "",
-    "ceilings --cores 16": "",
+    "ceilings --cores 16": "update scan read",
     "syncs": "",
     "merge": "",
     "zones": "--round-trip-ms 50 --seconds 2 --bulk-mb 16",
@@ -27,12 +27,12 @@ _RUN = {
     "scattered": "",
     "verification": "--seconds 15",
     "failover": "--times 2",
-    "site_loss": "--times 3",
+    "site_loss": "--times 2",
     "site_loss --mirror": "--times 2",
     "backup": "--scale 10 --interval 10",
     "row_history": "--gigabytes 1 4",
     "undo": "",
-    "cutover": "--scale 70",
+    "cutover": "--scale 20",
 }
 
 
