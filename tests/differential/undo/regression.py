@@ -40,6 +40,8 @@ _DIGEST = "select {}, count(*), sum(hashtextextended(row(t.*)::text, 0)::numeric
 _IS_IDLE = (
     "select xact_start is null from pg_stat_activity where application_name = 'suite' and backend_type = 'client backend'"
 )
+#: Two tests use functions in C to store values that Postgres cannot read or send. The undo must refuse those.
+_FORGED = "has damaged text|row type of datum tuple was altered"
 _FIXED = "reset search_path; set datestyle = iso; set extra_float_digits = 3; set lock_timeout = '2s'"
 
 
@@ -96,7 +98,7 @@ class Judge:
             verdict = report if isinstance(report, str) else self._verdict(report, changed, is_trial)
         except (psycopg.Error, OSError) as error:
             verdict = f"the request or the SQL fails: {error}"
-        if "has damaged text" in verdict:  # the test "encoding" stores invalid UTF-8 with a function in C
+        if re.search(_FORGED, verdict):
             verdict, report = "left out", {"conflicts": [], "notes": [verdict]}
         is_fine = verdict in ("equal", "conflicts", "left out")
         self.verdicts[verdict if is_fine else "wrong"] += 1
