@@ -5,6 +5,7 @@ safekeepers' search for earlier WAL is a sixth, because only the pageserver know
 """
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -25,11 +26,25 @@ class Counting(LocalFsStorage):
 
     def __init__(self, path: Path):
         super().__init__(path)
-        self.rounds, self._round = 0, None
+        self.rounds, self._round, self._jobs = 0, None, []
+
+    def watch_threads(self, monkeypatch):
+        """A task that waits for a thread can still join the round."""
+        submit = ThreadPoolExecutor.submit
+
+        def watched(*arguments, **options):
+            self._jobs.append(job := submit(*arguments, **options))
+            return job
+
+        monkeypatch.setattr(ThreadPoolExecutor, "submit", watched)
 
     async def _end_round(self):
-        for _ in range(100):
-            await asyncio.sleep(0)
+        while True:
+            for _ in range(100):
+                await asyncio.sleep(0)
+            if not self._jobs:
+                break
+            await asyncio.wait([asyncio.wrap_future(self._jobs.pop())])
         self.rounds, self._round = self.rounds + 1, None
 
     async def _read(self, call, *arguments):
@@ -78,9 +93,10 @@ async def test_a_prepared_decision_sees_what_another_control_plane_has_decided_s
         await ours.decide("count", counting)
 
 
-async def test_the_pageserver_needs_the_index_and_one_round_of_listings(tmp_path):
+async def test_the_pageserver_needs_the_index_and_one_round_of_listings(tmp_path, monkeypatch):
     (tmp_path / "remote").mkdir()
     engine = Engine(tmp_path, storage := Counting(tmp_path / "remote"))
+    storage.watch_threads(monkeypatch)
     tenant = await engine.attach(new_shard())
     main = await tenant.create_timeline(TimelineId.generate(), pg_version=15)
     before = storage.rounds
