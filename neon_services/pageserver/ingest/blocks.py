@@ -73,13 +73,15 @@ def _page_rows(batch: WalBatch) -> _PageRows:
     return _PageRows(hi, lo, refs["end_lsn"].astype(np.uint64), kinds, offsets.astype(np.uint64), lengths)
 
 
-def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, first: int, last: int) -> None:
-    """Put the rows of the references ``[first, last)``; the forks must be prefetched."""
+def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, ours: npt.NDArray[np.bool_], first: int, last: int) -> None:
+    """Put the rows of the references ``[first, last)``; the forks must be prefetched.
+
+    ``ours`` says for each fork whether its tablespace is stored.
+    """
     if first == last:
         return
     refs, group = batch.refs[first:last], blocks.group[first:last]
     rows: list[np.ndarray] = [column[first:last] for column in blocks.rows]
-    ours = np.array([tip.is_ours(tag.spc) for tag in blocks.tags], bool)
     if not ours.all():
         refs, group, *rows = _only(ours[group], refs, group, *rows)
         if not len(refs):

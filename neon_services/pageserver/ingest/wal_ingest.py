@@ -79,6 +79,7 @@ class _BatchIngest:
         self._timeline = timeline
         self._tip = tip
         self._batch, self._blocks, self._rare_records = ahead.batch, ahead.blocks, ahead.rare_records
+        self._ours = np.array([tip.is_ours(tag.spc) for tag in ahead.blocks.tags], bool)
         self._plain, self._special = ahead.plain, ahead.special
         self._dated = ahead.dated  # those that the clock has not seen yet
         self._new_xids = ahead.new_xids  # those that have no row yet
@@ -166,7 +167,7 @@ class _BatchIngest:
 
     def _put_blocks_until(self, row: int) -> None:
         """Put the rows of the block references of the records below ``row``."""
-        put_blocks(self._tip, self._batch, self._blocks, *self._refs_until(row))
+        put_blocks(self._tip, self._batch, self._blocks, self._ours, *self._refs_until(row))
         self._blocks_done = row
 
     def _hand_over(self, row: int) -> None:
