@@ -59,12 +59,8 @@ class Merge:
         return [replace(self, edges=self.edges[first : last + 1], is_part=True) for first, last in itertools.pairwise(bounds)]
 
 
-def find_long_histories(merge: Merge) -> Rows:
-    """The last rows of the keys that should get an image in the new layers."""
-    return worth_an_image(all_long_histories(merge))
-
-
 def all_long_histories(merge: Merge) -> Rows:
+    """Return the last row of each key whose history is long. ``worth_an_image`` chooses among them."""
     return Histories(_open(merge)).long(merge.edges[0], merge.edges[-1])
 
 

@@ -82,7 +82,7 @@ def test_all_rows_come_in_order(seed: int, tmp_path: Path, monkeypatch: pytest.M
 
     edges = (KEY_MIN, *sorted(rng.sample(keys, rng.choice((0, 1, 3)))), KEY_MAX)
     work = merge.Merge(tuple(sources), edges, tmp_path, owner, sync=False)
-    long = merge.find_long_histories(work)
+    long = merge.worth_an_image(merge.all_long_histories(work))
     last = {key: n for n, (key, *_) in enumerate(everything)}
     first = {key: n for n, (key, *_) in reversed(list(enumerate(everything)))}
     bases = {key: n for n, (key, _, kind, _) in enumerate(everything) if kind == WAL_INIT}
@@ -138,7 +138,7 @@ def test_a_bulk_change_does_not_take_the_image_of_a_hot_page(tmp_path, monkeypat
     batch = batch_of([(key, 8 + 8 * number, WAL, b"x") for key, count in lengths.items() for number in range(count)])
     owner, name = LayerOwner(new_shard(), TimelineId.generate(), 1), LayerName.level0(Lsn(8), Lsn(100_000))
     source = write_layer(tmp_path, owner, name, rows_of(batch), np.frombuffer(batch.data, np.uint8))
-    long = merge.find_long_histories(merge.Merge((source,), (KEY_MIN, KEY_MAX), tmp_path, owner))
+    long = merge.worth_an_image(merge.all_long_histories(merge.Merge((source,), (KEY_MIN, KEY_MAX), tmp_path, owner)))
     assert (len(long), long.last_key) == (1, HOT_PAGE)
 
 
@@ -190,7 +190,7 @@ def test_the_memory_of_a_merge_does_not_grow_with_the_history_of_a_page(tmp_path
             sources.append(write_layer(tmp_path, owner, name, rows, values))
         work = merge.Merge(tuple(sources), (KEY_MIN, KEY_MAX), tmp_path, owner, sync=False)
         tracemalloc.start()  # what the system says of a process depends on the system's own memory, too
-        (last,) = merge.find_long_histories(work).lsn.tolist()
+        (last,) = merge.worth_an_image(merge.all_long_histories(work)).lsn.tolist()
         merge.carry_out(work, batch_of([(HOT_PAGE, last, IMAGE, bytes(8192))]))
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
