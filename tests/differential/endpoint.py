@@ -1,6 +1,7 @@
 """The product's side: a project and its endpoints, by the public API and through the proxy."""
 
 import time
+import uuid
 from pathlib import Path
 from typing import Any
 
@@ -186,24 +187,26 @@ class Endpoint(Server):
         return isinstance(self._project.whole, Redundant)
 
     def crash(self, victim: str) -> None:
-        """SIGKILL for one backend, or for compute_ctl with Postgres and the walproposer."""
+        """SIGKILL for the test's backends, or for compute_ctl with Postgres and the walproposer."""
         whole = self._project.whole
         fails_over = self.fails_over and victim == "compute"
         if fails_over:
             wait_until(lambda: self._call("GET")["endpoint"]["standby_state"] == "active", "the standby", DEADLINE_S)
-        self.kill_compute_of(self.sessions.value("select pg_backend_pid()"), backend_only=victim == "backend")
+        self.start()  # so that there is a backend
+        self.kill_compute_of(self.sessions.abandon(), backends_only=victim == "backend")
         wait_until(lambda: self._call("GET")["endpoint"]["current_state"] == "idle", "the endpoint to be idle", DEADLINE_S)
-        self.sessions.close()
         if fails_over:  # as the control plane would if the host were lost, which other branches' endpoints must not be
             whole.decide(self._move_to_standby)
+            # The control plane must read that decision to write one of its own. Until then it would wake the former host.
+            self._project.call("PATCH", "", {"project": {"name": f"differential-{uuid.uuid4().hex}"}})
 
-    def kill_compute_of(self, backend: int, *, backend_only: bool = False) -> None:
+    def kill_compute_of(self, backends: list[int], *, backends_only: bool = False) -> None:
         """Return when all processes of the compute have ended."""
         ours = [pid for agent in self._agents().values() if agent.popen for pid in descendants(agent.popen.pid)]
-        compute_ctl = _parent(_parent(backend))
+        compute_ctl = _parent(_parent(backends[0]))
         assert compute_ctl in ours, f"process {compute_ctl} is no compute of this test"
         processes = [compute_ctl, *descendants(compute_ctl)]
-        kill([backend] if backend_only else processes)
+        kill(backends if backends_only else processes)
         wait_until(lambda: not any(map(is_running, processes)), "the compute's processes to end", DEADLINE_S)
 
     def _move_to_standby(self, state: State) -> None:

@@ -38,7 +38,7 @@ def compare_readers(branch: Branch, replicas: Replicas, primary: Primary) -> int
             Both(expected, on_endpoint(reader, partial(read, sessions))).same(reader)
         on_endpoint("past", partial(primary.check_snapshot, past))
         state.xids.compare_standbys(Both(replicas.sessions.stock, past), "past", tracked=state.counters.stock.commit_timestamps)
-        endpoint.kill_compute_of(past.value("select pg_backend_pid()"))  # only a few of a project may run
+        endpoint.kill_compute_of([past.value("select pg_backend_pid()")])  # only a few of a project may run
     # the pooler's idle backends would make a DROP DATABASE wait, which the stock server does not
     remaining = "select pg_terminate_backend(pid) from pg_stat_activity where application_name = %s"
     wait_until(lambda: not endpoint.sessions.query(remaining, [_NAME]), "the readers' backends to exit", DEADLINE_S)

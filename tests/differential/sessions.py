@@ -4,7 +4,10 @@ Invariant: one statement runs at a time, so a statement that waits for another s
 wait for ever. It is cancelled once Postgres reports that wait: the outcome never depends on a clock.
 """
 
+import os
 import select
+import signal
+import socket
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -91,6 +94,23 @@ class Sessions:
         """Close everything without waiting, as after the server has ended."""
         while self._open:
             self._open.popitem()[1].link.close()
+
+    def abandon(self) -> list[int]:
+        """Stop the backends with SIGSTOP, close their connections, and wait until the proxy has noticed. Return their pids.
+
+        The backends have then rolled nothing back, and no kept session is left that would wake the compute after its crash.
+        """
+        pids = [connection.pid for connection in self._open.values()]
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        sockets = [socket.socket(fileno=os.dup(connection.link.pgconn.socket)) for connection in self._open.values()]
+        self.close()
+        for remainder in sockets:
+            with remainder:
+                remainder.settimeout(DEADLINE_S)
+                while remainder.recv(4096):
+                    pass
+        return pids
 
     def _connection(self, session: str | None, database: str) -> _Connection:
         if (session, database) not in self._open:
