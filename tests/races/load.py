@@ -5,6 +5,7 @@
 
 import asyncio
 import ctypes
+import itertools
 import os
 import random
 import socket
@@ -94,6 +95,11 @@ class Load:
             self.timeline.publish_layers()
             await asyncio.sleep(0.001)
 
+    def has_done_everything(self):
+        """How far readers and maintenance get in one step depends on the machine."""
+        has_read = self.served > 1000 and self.batches > 50 and self.engine.environment.remote_reads > 0
+        return has_read and self.timeline.layer_map.version > 5
+
     async def run(self, steps):
         self.timeline = timeline = await self.engine.make_timeline(self.rng)
         self.pages, self.step = [None] * BLOCKS, asyncio.Event()
@@ -108,7 +114,9 @@ class Load:
                 group.create_task(self.read(timelines, as_connection))
             group.create_task(self.maintain())
             group.create_task(self.republish())
-            for step in range(steps):
+            for step in itertools.count():
+                if step >= steps and self.has_done_everything():
+                    break
                 self.ingest()
                 (self.step.set if step % 15 == 0 else self.step.clear)()
                 await asyncio.sleep(0.005)  # the pace of the WAL
