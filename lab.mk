@@ -3,13 +3,16 @@ LAB_HOSTS ?= broker1 sk1 sk2 sk3 ps1 store1 compute1
 LAB := /usr/bin/python3 $(CURDIR)/lab
 INVENTORY ?= inventory/lab
 
-.PHONY: local cluster lab lab-check psql shell destroy purge molecule
+.PHONY: local image cluster lab lab-check psql shell destroy purge molecule
 
 local: ## Run the whole system as plain processes, without root or hosts, until Ctrl-C (DATA=dir: where it keeps its data; EXTENSIONS="rum ...")
 	@tools/install-packages venv build server
 	@$(MAKE) --no-print-directory --silent venv ext
 	@python -m neon_services.local $(if $(DATA),--data "$(DATA)") $(if $(CACHE_LIMIT_MB),--cache-limit-mb "$(CACHE_LIMIT_MB)") \
 	  $(addprefix --extension=,$(EXTENSIONS))
+
+image: ## Build the container image neon-local with Docker or podman (BASE=mmdebstrap: without a registry)
+	@tools/build-image $(or $(IMAGE),neon-local) $(BASE)
 
 cluster: lab ## Create a cluster of 7 hosts on this machine, and verify it with SQL
 	@echo "== deploying: ansible-playbook site.yml -i $(INVENTORY)"

@@ -3267,6 +3267,13 @@ components:
           - {type: string}
           - {type: 'null'}
           default: null
+        superuser: {description: Make the role a superuser. Then it and the database may be called postgres., type: boolean, default: false}
+        password:
+          description: The role's password. Defaults to a random one.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
         annotations:
           anyOf:
           - type: object

@@ -69,6 +69,7 @@ from neon_services.ground.storage.filling import refuse_incomplete
 from neon_services.ground.supervision import supervise
 from neon_services.protocols import extensions, shared_options
 from neon_services.protocols.admin_commands import Command, operator_name
+from neon_services.protocols.development import check_given_key
 from neon_services.protocols.oidc_settings import read_oidc_settings
 
 log = logging.getLogger(__name__)
@@ -178,6 +179,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     key.add_argument("--version", action="version", version=f"neon-api-key {__version__}")
     shared_options.api_key(key)
+    key.add_argument("--stdin", action="store_true", help="read the key from standard input instead of generating one")
     return parser
 
 
@@ -316,7 +318,8 @@ async def _save_key_uses(services: Services) -> None:
 
 
 async def _make_key(arguments: argparse.Namespace) -> int:
-    storage, key = _open_storage(arguments.remote_storage), new_api_key()
+    key = check_given_key(sys.stdin.read().strip()) if arguments.stdin else new_api_key()
+    storage = _open_storage(arguments.remote_storage)
     control_log = ControlLog(storage, writer=f"{socket.gethostname()} api-key")
     await refuse_unreadable(control_log)
     wish = KeyBody(

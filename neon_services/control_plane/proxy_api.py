@@ -43,7 +43,24 @@ class ProxyApi:
             web.get("/get_endpoint_access_control", self.access_control),
             web.get("/get_pooler_verifier", self.verifier),
             web.get("/moves", self.moves),
+            web.get("/find_endpoint", self.find_endpoint),
         ]
+
+    async def find_endpoint(self, request: web.Request) -> web.Response:
+        """The endpoint of the branch that has this name, or of the default branch. A primary comes before a replica."""
+        name = request.query.get("branch")
+        try:
+            project = (await self._computes.state_soon()).project(request.query.get("project", ""))
+        except Missing as error:
+            raise ApiError(422, str(error)) from error
+        named = (i for i, branch in project.branches.items() if branch.name == name)
+        if (branch_id := project.default_branch() if name is None else next(named, None)) is None:
+            raise ApiError(422, f"there is no branch {name!r}: `neonctl branches list` shows the names")
+        if not (endpoints := project.public_endpoints(branch_id)):
+            raise ApiError(
+                422, f"branch {project.branch(branch_id).name!r} has no endpoint: `neonctl branches add-compute` adds one"
+            )
+        return json_response({"endpoint_id": endpoints[0]})
 
     async def _find(self, request: web.Request) -> tuple[State, str, Project, str]:
         """The last is the id of an endpoint, or of a branch."""

@@ -1,13 +1,13 @@
 """Run the whole system on this machine: control plane, proxy, storage, and Postgres on top.
 
-Plain processes on ports of 127.0.0.1, without root, containers or Ansible; the bucket is a directory.
+Plain processes, by default on ports of 127.0.0.1, without root, containers or Ansible; the bucket is a directory.
 It stays in the foreground until Ctrl-C. The next start continues with the same data, also after a crash.
 """
 
 import argparse
 import contextlib
+import ipaddress
 import os
-import shlex
 import signal
 import subprocess
 import sys
@@ -15,17 +15,13 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-import msgspec
-
 from neon_services import __version__
 from neon_services.ground.errors import ConfigError, NeonError
-from neon_services.ground.ids import TenantId, TimelineId
-from neon_services.ground.process import PidFile, adopt_orphans, die_with_parent
+from neon_services.ground.process import PidFile, adopt_orphans
 from neon_services.local import extensions as local_extensions
-from neon_services.local import services
-from neon_services.local.cluster import Cluster
-from neon_services.local.control_plane import ControlPlane, for_drivers
+from neon_services.local import postgres_env, services
 from neon_services.local.libraries import compile_libraries
+from neon_services.local.local_cluster import LocalCluster
 from neon_services.local.processes import (
     AS_USER,
     DEFAULT_DATA,
@@ -34,22 +30,15 @@ from neon_services.local.processes import (
     REPOSITORY,
     SCRIPTS,
     USER,
-    Process,
     ServiceFailed,
     end_leftovers,
     give_to_services,
     kill_descendants,
-    write_private,
 )
-from neon_services.local.state import choose_ports, claim, read_state
-from neon_services.local.tokens import Tokens
 from neon_services.protocols.extensions import check_names
-from neon_services.protocols.oidc_settings import read_oidc_settings
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _SOCKET_PATH_MAX = 107
-_STOP_TIMEOUT_S = 60.0
-_OIDC_COPY = "control_plane-oidc.json"  # the services' user may be unable to read the original
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -93,6 +82,30 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--oidc-config", type=Path, metavar="FILE", help="JSON file with the OIDC provider that users sign in with"
     )
+    parser.add_argument(
+        "--postgres-env",
+        action="store_true",
+        help="read POSTGRES_USER, POSTGRES_PASSWORD, POSTGRES_DB and NEON_API_KEY as the container does, and let a plain "
+        "connection string reach the default branch; for a new directory, and later starts keep that",
+    )
+    parser.add_argument(
+        "--init-scripts", type=Path, metavar="DIR", help="with --postgres-env: run these .sql and .sh files at the first start"
+    )
+    parser.add_argument(
+        "-c",
+        dest="settings",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="with --postgres-env: a setting of Postgres",
+    )
+    parser.add_argument(
+        "--listen",
+        type=ipaddress.ip_address,
+        default=services.HOST,
+        metavar="ADDRESS",
+        help="serve Postgres, the console and the API on this address, such as 0.0.0.0; needs a directory of --postgres-env",
+    )
     return parser
 
 
@@ -118,108 +131,6 @@ def prepare_directory(data: Path) -> None:
             raise ConfigError(f"{who} may not {'write to' if mode == '-w' else 'enter'} {path}: {repair}")
 
 
-class LocalCluster(Cluster):
-    """The cluster of one directory: storage, control plane, one compute host and a proxy."""
-
-    def __init__(self, data: Path, majors: list[int], cache_limit_mb: int = 0) -> None:
-        """Read the state, or make a new one. Raises ConfigError."""
-        self.state = read_state(data / "state.json", majors)
-        self.state.ports = choose_ports(self.state.ports, claim)
-        self.state.save(data / "state.json")
-        ports, tokens = self.state.ports, Tokens(data)
-        super().__init__(
-            data,
-            TenantId.parse(self.state.tenant),
-            TimelineId.parse(self.state.timeline),
-            major=self.state.pg_major,
-            password="",
-            port=ports.__getitem__,
-            tokens=tokens,
-        )
-        mine = (ports[name] for name in ("control plane", "compute agent", "proxy", "proxy http"))
-        self.control = ControlPlane(data, tokens, *mine, https_port=ports["proxy https"])
-        self.control.agent.argv += [f"--cache-limit-mb={cache_limit_mb}"]
-        self.control.proxy.argv += [f"--control-plane={self.control.url}", f"--local-web={services.HOST}:{ports['console']}"]
-        self.control_plane_port = self.control.port
-        self.started: list[Process] = []
-        self.uri = self._console_key = ""
-
-    def enable_sign_in(self, config: Path) -> None:
-        """Raises ConfigError."""
-        settings = read_oidc_settings(config, f"http://{services.HOST}:{self.state.ports['console']}")
-        write_private(self.base / _OIDC_COPY, msgspec.json.encode(settings).decode())
-        self.control.process.argv += [f"--oidc-config={self.base / _OIDC_COPY}"]
-        print(f"the redirect URI to register at {settings.issuer} is {settings.console_url.rstrip('/')}/api/v2/oauth/callback")
-
-    def start(self) -> None:
-        """Start everything, and return when Postgres serves. Raises ServiceFailed."""
-        print("starting the control plane, the storage broker, three safekeepers, the pageserver and the proxy")
-        self.control.start(self._start)
-        self.control.register(self)
-        self._console_key = self.control.renew_console_key()
-        if self.state.created and not self.control.projects():  # by a version without a control plane
-            self.control.adopt(self)
-        self.start_services(self._start)
-        print(f"starting Postgres {self.major}")
-        try:
-            self.uri = self.control.connect()
-        except TimeoutError as error:
-            raise NeonError(
-                f"Postgres has not started in time: see the logs in {self.base}. If safekeepers have lost their data, start "
-                f"again, and meanwhile run: neon-admin --data {shlex.quote(str(self.base))} recover"
-            ) from error
-
-    def _start(self, process: Process) -> None:
-        if process.log.exists():
-            process.log.replace(process.log.with_suffix(".log.old"))
-        self.started.append(process)
-        process.start(die_with_parent(os.getpid(), "KILL"))
-
-    def wait(self) -> Process:
-        """The first service that ends."""
-        while True:
-            pid = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT).si_pid  # type: ignore[union-attr]
-            for process in self.started:
-                if process.popen is not None and process.popen.pid == pid:
-                    return process
-            os.waitpid(pid, 0)  # an orphan of one of them
-
-    def stop(self) -> None:
-        """Stop everything, Postgres first: its last WAL goes to the safekeepers."""
-        killed: list[str] = []
-        first = [self.control.agent, self.control.proxy, self.control.process]
-        for process in [*first, *(other for other in reversed(self.started) if other not in first)]:
-            if process.running:
-                try:
-                    process.stop(_STOP_TIMEOUT_S)
-                except subprocess.TimeoutExpired:
-                    process.kill()
-                    killed.append(f"{process.name} did not stop in {_STOP_TIMEOUT_S:g} s and was killed: see {process.log}")
-        if killed:
-            raise NeonError("; ".join(killed))
-
-    def describe(self) -> str:
-        """How to connect, and where to look."""
-        web = f"{services.HOST}:{self.state.ports['proxy https']}"
-        return f"""
-  psql '{self.uri}'
-
-The console; this link logs you in until the next start:
-  http://{services.HOST}:{self.state.ports["console"]}/#login={self._console_key}
-
-For applications (psql, asyncpg, node-postgres, postgres.js):
-  DATABASE_URL='{for_drivers(self.uri)}'
-
-Postgres is suspended after five idle minutes (scale to zero), and starts again when a client connects.
-Manage projects and branches with Neon's own tools:
-  {self.control.exports()}
-  npx neonctl projects list
-Neon's serverless driver needs NODE_EXTRA_CA_CERTS={shlex.quote(str(self.base / "tls" / "ca-local.pem"))} and:
-  neonConfig.fetchEndpoint = 'https://{web}/sql'; neonConfig.wsProxy = '{web}/v2'
-Data, logs, the bucket (remote, remote-wal) and the CA certificate (tls/ca-local.pem) are in {self.base}
-Ctrl-C stops everything; the next start continues with the same data."""
-
-
 def run(
     data: Path,
     cache_limit_mb: int = 0,
@@ -227,6 +138,8 @@ def run(
     encrypt: bool = False,
     oidc_config: Path | None = None,
     extensions: Sequence[str] = (),
+    wanted: postgres_env.PostgresEnv | None = None,
+    listen: str = services.HOST,
 ) -> None:
     """Run the cluster until a stop signal. Raises NeonError when something fails or ends by itself."""
     began = time.monotonic()
@@ -251,7 +164,7 @@ def run(
         for number in _STOP_SIGNALS:
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup means to go on
                 signal.signal(number, signal.default_int_handler)
-        cluster = LocalCluster(data, majors, cache_limit_mb)
+        cluster = LocalCluster(data, majors, cache_limit_mb, wanted, listen)
         cluster.control.process.argv += [f"--extensions={','.join(enabled)}"] if enabled else []
         if oidc_config is not None:
             cluster.enable_sign_in(oidc_config)
@@ -280,14 +193,20 @@ def main() -> int:
         check_names(arguments.extension)
     except ValueError as error:
         parser.error(f"--extension: {error}")
+    if (arguments.settings or arguments.init_scripts) and not arguments.postgres_env:
+        parser.error("-c and --init-scripts need --postgres-env")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # without a handler, a container's first process ignores it
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     try:
+        wanted = postgres_env.read(os.environ, arguments.init_scripts, arguments.settings) if arguments.postgres_env else None
         run(
             arguments.data.resolve(),
             arguments.cache_limit_mb,
             encrypt=arguments.encrypt,
             oidc_config=arguments.oidc_config,
             extensions=arguments.extension,
+            wanted=wanted,
+            listen=str(arguments.listen),
         )
     except KeyboardInterrupt:
         return 0

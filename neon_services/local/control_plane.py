@@ -21,7 +21,7 @@ from neon_services.local.tokens import Tokens
 ZONE = "db.localhost"
 _OWNER, _DATABASE = "neondb_owner", "neondb"
 _DAYS = 3650
-_CONSOLE_KEY = "neon-local link"
+_LOCAL_KEY, _CONSOLE_KEY = "local", "neon-local link"
 
 
 def for_drivers(uri: str) -> str:
@@ -78,31 +78,49 @@ class ControlPlane:
             write_private(directory / "server.key", key.decode())
             replace_durably(directory / "server.crt", certificate)  # last: it says that the others are there
 
-    def start(self, start: Callable[[Process], None] = Process.start) -> None:
-        """Start the three processes. Raises ServiceFailed when one does not get ready."""
-        for process in self._urls:
+    def start(self, start: Callable[[Process], None] = Process.start, *, with_proxy: bool = True, key: str = "") -> None:
+        """Start the processes. ``key`` replaces the directory's API key. Raises ServiceFailed when one does not get ready."""
+        processes = [process for process in self._urls if with_proxy or process is not self.proxy]
+        for process in processes:
             start(process)
-        for process, url in self._urls.items():
-            services.wait_ready(process, url)
-        self.key = self._read_key()
+        for process in processes:
+            self.wait_for(process)
+        path = self.base / "api-key"
+        self.key = key or (path.read_text().strip() if path.exists() else "")
+        if not self._is_key_known():  # it is new, or a user has revoked it
+            self.key = self._add_key(key)
+            if key:
+                self._revoke_earlier_keys(_LOCAL_KEY)
+        write_private(path, f"{self.key}\n")
+
+    def wait_for(self, process: Process) -> None:
+        """Raises ServiceFailed."""
+        services.wait_ready(process, self._urls[process])
+
+    def _is_key_known(self) -> bool:
         try:
-            self.call("GET", "/auth")
+            return bool(self.key and self.call("GET", "/auth"))
         except urllib.error.HTTPError as error:
             if error.code != 401:
                 raise
-            (self.base / "api-key").unlink()  # a user has revoked it
-            self.key = self._read_key()
+            return False
 
-    def _read_key(self) -> str:
-        path = self.base / "api-key"
-        if not path.exists() or not path.stat().st_size:
-            command = [str(SCRIPTS / "control_plane"), "api-key", "--name", "local"]
-            command += ["--remote-storage", services.bucket_option(self.base)]
-            made = subprocess.run(command, capture_output=True, text=True, cwd="/", env=dict(os.environ), **AS_USER)
-            if made.returncode:
-                raise NeonError(f"could not create an API key: {made.stderr.strip()}")
-            write_private(path, made.stdout)
-        return path.read_text().strip()
+    def _add_key(self, given: str) -> str:
+        command = [str(SCRIPTS / "control_plane"), "api-key", "--name", _LOCAL_KEY, *(["--stdin"] if given else [])]
+        command += ["--remote-storage", services.bucket_option(self.base)]
+        made = subprocess.run(command, input=given, capture_output=True, text=True, cwd="/", env=dict(os.environ), **AS_USER)
+        if made.returncode:
+            raise NeonError(f"could not create an API key: {made.stderr.strip()}")
+        return made.stdout.strip()
+
+    def _revoke_earlier_keys(self, name: str) -> None:
+        for key_id in sorted(key["id"] for key in self.call("GET", "/api_keys") if key["name"] == name)[:-1]:
+            self.call("DELETE", f"/api_keys/{key_id}")
+
+    def wake(self, endpoint: str) -> int:
+        """Start an endpoint, and return the port of its Postgres."""
+        url = f"{self.url}/proxy/api/v1/wake_compute?endpointish={endpoint}"
+        return int(services.http("GET", url, token=self._tokens.token(Scope.PROXY))["address"].rpartition(":")[2])
 
     def operate(self, method: str, path: str, body: Any = None, timeout: float = 60.0) -> Any:
         """A request to the operator's API, ``/control/v1``."""
@@ -127,10 +145,8 @@ class ControlPlane:
 
     def renew_console_key(self) -> str:
         """A key for the printed login link. Terminals and browsers remember links, so those of earlier starts are revoked."""
-        earlier = [key["id"] for key in self.call("GET", "/api_keys") if key["name"] == _CONSOLE_KEY]
         made = self.call("POST", "/api_keys", {"key_name": _CONSOLE_KEY})
-        for key_id in earlier:
-            self.call("DELETE", f"/api_keys/{key_id}")
+        self._revoke_earlier_keys(_CONSOLE_KEY)
         return str(made["key"])
 
     def projects(self) -> list[dict[str, Any]]:

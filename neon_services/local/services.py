@@ -3,6 +3,7 @@
 Everything listens on 127.0.0.1 only. A service's files are in ``<base>/<name>``, its log is ``<base>/<name>.log``.
 """
 
+import functools
 import hashlib
 import json
 import os
@@ -42,6 +43,14 @@ def installed_majors() -> list[int]:
     return built
 
 
+def _opener(*handlers: urllib.request.BaseHandler) -> urllib.request.OpenerDirector:
+    return urllib.request.build_opener(urllib.request.ProxyHandler({}), *handlers)  # a proxy does not lead to this machine
+
+
+#: From Python 3.12 on, each new opener reads all of the system's certificate authorities.
+_default_opener = functools.cache(_opener)
+
+
 def http(
     method: str, url: str, body: Any = None, timeout: float = 60.0, *, token: str | None = None, ca_file: Path | None = None
 ) -> Any:
@@ -49,11 +58,9 @@ def http(
     data = None if body is None else json.dumps(body).encode()
     headers = {"Content-Type": "application/json"} | ({} if token is None else {"Authorization": f"Bearer {token}"})
     request = urllib.request.Request(url, data=data, method=method, headers=headers)
-    handlers: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]  # a proxy does not lead to this machine
-    if ca_file is not None:
-        handlers.append(urllib.request.HTTPSHandler(context=client_context(ca_file)))
+    opener = _default_opener() if ca_file is None else _opener(urllib.request.HTTPSHandler(context=client_context(ca_file)))
     try:
-        with urllib.request.build_opener(*handlers).open(request, timeout=timeout) as answer:
+        with opener.open(request, timeout=timeout) as answer:
             text = answer.read().decode()
     except urllib.error.HTTPError as error:
         error.msg = f"{error.msg}: {error.read().decode(errors='replace')[:4000]}"

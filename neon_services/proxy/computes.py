@@ -21,7 +21,7 @@ from neon_services.proxy.control_plane import Compute, ControlPlane, NotNow
 from neon_services.proxy.limits import Places, Rate, RateLimit, address_group
 from neon_services.proxy.metrics import COMPUTE_SECONDS
 from neon_services.proxy.moves import Moves
-from neon_services.proxy.naming import Target
+from neon_services.proxy.naming import Options, Target, target_of
 from neon_services.proxy.relay import Opening
 from neon_services.proxy.shared_answers import Unanswered
 
@@ -55,7 +55,10 @@ class Link:
 class Computes:
     """Ways to endpoints."""
 
-    def __init__(self, control_plane: ControlPlane, limits: LimitSettings, wake_timeout_s: float) -> None:
+    def __init__(
+        self, control_plane: ControlPlane, limits: LimitSettings, wake_timeout_s: float, default_project: str = ""
+    ) -> None:
+        self._default_project = default_project
         self._control_plane = control_plane
         self._wake_timeout_s = wake_timeout_s
         self._endpoint_rate = RateLimit(limits.endpoint_rates, time.monotonic)
@@ -82,6 +85,21 @@ class Computes:
     def take_place(self, address: str) -> Callable[[], None] | None:
         """A place for a connection that may bring many requests; None when its client has too many."""
         return self._clients.take(address_group(address))
+
+    async def find(self, host_endpoint: str | None, options: Options) -> Target | None:
+        """Whom a client means: the endpoint that it names, or else a branch of the default project. Raises Refusal."""
+        if (target := target_of(host_endpoint, options)) is not None:
+            return target
+        if not self._default_project:
+            if options.branch is not None:
+                raise refusals.no_default_project()
+            return None
+        try:
+            endpoint = await self._control_plane.find_endpoint(self._default_project, options.branch)
+        except (NotNow, Unanswered) as error:
+            log.warning("cannot find the endpoint of a branch: %s", error)
+            raise refusals.from_control_plane(503, "") from error
+        return Target(endpoint, options.for_control_plane)
 
     async def check_address(self, endpoint: str, address: str) -> None:
         """Whether this client may use the endpoint. Raises Refusal or Unanswered."""

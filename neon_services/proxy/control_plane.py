@@ -164,6 +164,14 @@ class ControlPlane:
 
         return await self._verifiers.get((endpoint, role), is_good_enough)
 
+    async def find_endpoint(self, project: str, branch: str | None) -> str:
+        """The endpoint of a branch, or of the default one. Raises Refusal, NotNow or Unanswered.
+
+        The answer is not cached, because the name may belong to another branch at any moment.
+        """
+        answer = await self._ask("find_endpoint", {"project": project} | ({} if branch is None else {"branch": branch}))
+        return str(answer.get("endpoint_id"))
+
     async def fates(self, origins: Sequence[tuple[str, str]], reached: Set[str]) -> list[Compute | refusals.Refusal | None]:
         """For sessions of each endpoint and timeline: where they can resume now, why they never can, or None.
 

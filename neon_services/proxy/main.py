@@ -31,6 +31,7 @@ log = logging.getLogger(__name__)
 ENDPOINT_RATES = ["500@1s", "300@1m", "200@10m"]
 CLIENT_RATES = ["250@1s", "150@1m", "100@10m"]
 CLIENT_CONNECTIONS = 1000
+_LOOPBACK = ("127.0.0.1", "::1")
 #: From so many cores on, the event loop has one for itself, so the default rates double. More would let one client fill it.
 _LARGE_HOST_CORES = 8
 _ON_LARGE_HOSTS = f"; twice that from {_LARGE_HOST_CORES} cores on"
@@ -125,6 +126,17 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--detach", action="store_true", help="return once the proxy serves, and leave it running")
     parser.add_argument("--allow-cleartext", action="store_true", help="accept clients without TLS; only on 127.0.0.1 or ::1")
+    parser.add_argument(
+        "--cleartext-anywhere",
+        action="store_true",
+        help="for development: permit --allow-cleartext and --local-web on other addresses than 127.0.0.1 and ::1",
+    )
+    parser.add_argument(
+        "--default-project",
+        default="",
+        metavar="ID",
+        help="a client that names no endpoint reaches this project's default branch, or the one that options=branch=NAME names",
+    )
     parser.add_argument("--handshake-timeout", default="15s", metavar="DURATION", help="time limit for a client's handshake")
     parser.add_argument(
         "--wake-timeout",
@@ -195,10 +207,10 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
     if not auth_endpoints and not control_planes:
         raise ConfigError("no control plane to ask: give --control-plane http://HOST:1234, once for each")
     postgres = parse_host_port(arguments.proxy, what="--proxy")
-    if arguments.allow_cleartext and postgres[0] not in ("127.0.0.1", "::1"):
+    if arguments.allow_cleartext and postgres[0] not in _LOOPBACK and not arguments.cleartext_anywhere:
         raise ConfigError(f"--allow-cleartext would send passwords over the network: use --proxy 127.0.0.1:{postgres[1]}")
     local_web = None if arguments.local_web is None else parse_host_port(arguments.local_web, what="--local-web")
-    if local_web is not None and local_web[0] not in ("127.0.0.1", "::1"):
+    if local_web is not None and local_web[0] not in _LOOPBACK and not arguments.cleartext_anywhere:
         raise ConfigError(f"--local-web would send passwords over the network: use 127.0.0.1:{local_web[1]}, or --wss")
     token = TokenSource(arguments.control_plane_token_file, TOKEN_VARIABLE)
     token.read()  # one that is missing is found now, not by the first client
@@ -230,6 +242,7 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
         drain_timeout_s=_seconds(arguments.drain_timeout, "--drain-timeout") if arguments.drain_timeout else 0,
         run_directory=arguments.run_directory,
         network_is_encrypted=arguments.encrypted_network,
+        default_project=arguments.default_project,
     )
 
 

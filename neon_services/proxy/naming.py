@@ -18,6 +18,7 @@ BRANCH_PREFIX = "br-"
 _ENDPOINT = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 _WORD = re.compile(rb"(?:\\.|[^\s\\])+", re.DOTALL)
 _OURS = re.compile(rb"(endpoint|project)=(.*)", re.DOTALL)
+_BRANCH, _POOLER = b"branch=", b"pooler=on"
 _FOR_CONTROL_PLANE = re.compile(rb"neon_[a-z_]+:.*", re.DOTALL)
 _PASSWORD = re.compile(r"(?:endpoint|project)=([^;$]+)[;$](.*)", re.DOTALL)
 _PROTOCOL_3_0 = struct.pack("!hh", 3, 0)
@@ -68,20 +69,25 @@ class Options:
     endpoint: str | None  #: whom the client wants
     for_control_plane: str
     for_postgres: bytes
+    branch: str | None = None  #: the name of a branch of the proxy's default project
+    wants_pooler: bool = False
 
 
 def read_options(options: bytes) -> Options:
     """Take our words out. What Postgres gets is the same bytes when there are none."""
     words = _WORD.findall(options)
-    endpoint, for_control_plane, rest = None, [], []
+    endpoint, branch, for_control_plane, rest = None, None, [], []
     for word in words:
         if named := _OURS.fullmatch(word):
             endpoint = named[2].decode("utf-8", "replace")
+        elif word.startswith(_BRANCH):
+            branch = re.sub(rb"(?s)\\(.)", rb"\1", word.removeprefix(_BRANCH)).decode("utf-8", "replace")
         elif _FOR_CONTROL_PLANE.fullmatch(word):
             for_control_plane.append(word.decode("utf-8", "replace"))
-        else:
+        elif word != _POOLER:
             rest.append(word)
-    return Options(endpoint, " ".join(for_control_plane), options if len(rest) == len(words) else b" ".join(rest))
+    for_postgres = options if len(rest) == len(words) else b" ".join(rest)
+    return Options(endpoint, " ".join(for_control_plane), for_postgres, branch, _POOLER in words)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +138,8 @@ def read_startup(packet: bytes) -> Startup:
 
 def target_of(host_endpoint: str | None, options: Options) -> Target | None:
     """Whom host name and options mean; None when neither says it. Raises Refusal."""
+    if options.branch is not None and (options.endpoint or host_endpoint):
+        raise refusals.branch_and_endpoint()
     if options.endpoint is None:
         return None if host_endpoint is None else Target(host_endpoint, options.for_control_plane)
     named = endpoint_id(options.endpoint)
@@ -150,7 +158,8 @@ def pooled_if_possible(target: Target, host: str | None, startup: Startup) -> Ta
     names = [startup.parameters.get(b"user", b""), startup.parameters.get(b"database") or startup.parameters.get(b"user", b"")]
     is_odd = any(name in _RESERVED_NAMES or len(name) > _NAME_BYTES_MAX for name in names)
     fits = not (unknown or digits or is_odd or target.options) and startup.packet[4:8] == _PROTOCOL_3_0
-    return replace(target, pooled=fits and (asks_for_pooler(host) or asks_for_pooler(startup.options.endpoint)))
+    is_wanted = asks_for_pooler(host) or asks_for_pooler(startup.options.endpoint) or startup.options.wants_pooler
+    return replace(target, pooled=fits and is_wanted)
 
 
 def split_password(text: str) -> tuple[str, str]:

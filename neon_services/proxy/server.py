@@ -71,6 +71,7 @@ class ProxyConfig:
     floating_address: str = ""
     floating_name: str = ""
     drain_timeout_s: float = 0
+    default_project: str = ""
 
 
 def most_connections() -> int:
@@ -111,7 +112,7 @@ class ProxyServer:
         self._session = aiohttp.ClientSession(trust_env=False, connector=aiohttp.TCPConnector(limit=0))
         self._control_plane = ControlPlane(self._session, config.auth_endpoints, config.token)
         cancelling = Cancelling()
-        computes = self._computes = Computes(self._control_plane, config.limits, config.wake_timeout_s)
+        computes = self._computes = Computes(self._control_plane, config.limits, config.wake_timeout_s, config.default_project)
         self._front = PostgresFront(
             config.zone,
             self._postgres_tls,

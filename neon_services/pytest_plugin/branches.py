@@ -41,10 +41,15 @@ def _expiry() -> dict[str, str]:
 
 
 def _without_dns(uri: str) -> str:
-    """For neon-local, as it prints its own: drivers agree on no way to resolve a private name or to trust a private CA."""
+    """For neon-local, as it prints its own: drivers agree on no way to resolve a private name or to trust a private CA.
+
+    Postgres is on the API's host. A container does not know on which port it was published, so NEON_PUBLIC_PORT can say that.
+    """
     parts = urlsplit(uri)
     endpoint, _, zone = (parts.hostname or "").partition(".")
-    local = f"{parts.netloc.rpartition('@')[0]}@127.0.0.1:{parts.port or 5432}{parts.path}"
+    host = urlsplit(os.environ.get("NEON_API_HOST", "")).hostname or "127.0.0.1"
+    address = f"{f'[{host}]' if ':' in host else host}:{os.environ.get('NEON_PUBLIC_PORT') or parts.port or 5432}"
+    local = f"{parts.netloc.rpartition('@')[0]}@{address}{parts.path}"
     return f"postgresql://{local}?sslmode=disable&options=endpoint%3D{endpoint}" if zone == "db.localhost" else uri
 
 

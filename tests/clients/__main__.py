@@ -29,7 +29,7 @@ _NPM = {
 }
 CONDA = ["micromamba", "create", "-qy", "--prefix", "./env", "--override-channels", "-c", "conda-forge"]
 PIP = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--target", "."]
-_COMMANDS = {
+COMMANDS = {
     **dict.fromkeys(_NPM, ("npm", "install", "--loglevel=error", "--no-audit", "--no-fund", "--ignore-scripts")),
     "python": (*PIP, "neon-api==0.3.0", "django==5.2.*", "dj-database-url==3.1.2"),
     "tofu": (*CONDA, "opentofu=1.11"),
@@ -85,7 +85,7 @@ def only_loopback(module: list[str]) -> int:
     return subprocess.run(["unshare", "--net", "--mount", sys.executable, "-m", "tests.clients", _INSIDE, *module]).returncode
 
 
-def main(arguments: list[str], commands: dict[str, tuple[str, ...]] = _COMMANDS) -> int:
+def main(arguments: list[str], commands: dict[str, tuple[str, ...]] = COMMANDS) -> int:
     if arguments[:1] == [_INSIDE]:
         return run_inside(arguments[1:])
     if not arguments or arguments[0].startswith("-"):

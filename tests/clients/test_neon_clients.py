@@ -125,7 +125,7 @@ def test_the_commands_of_the_manual(tmp_path: Path) -> None:
         shell.run(documented("neonctl branches add-compute"))
         replica = shell.run("neonctl connection-string main --endpoint-type read_only")
         assert project.query("select pg_is_in_recovery(), count(*) from t", uri=f"{replica.strip()}&{address}") == [(True, 2)]
-        shell.run(documented("npx neonctl branches create --name"))
+        shell.run(documented("npx neonctl branches create --name dev"))
         shell.run("neonctl branches delete dev")
         shell.run(documented("neonctl branches create --name dev"))
         shell.run(documented("neonctl branches create --name before", then))

@@ -35,6 +35,8 @@ MENTIONED = {
 #: Commands that no test runs, with the reason.
 NOT_RUN = {
     "export OBJC_DISABLE_INITIALIZE_FORK_SAFETY=YES": "it has an effect on macOS only",
+    "make image": "it needs a registry; the part `container` builds the image with BASE=mmdebstrap",
+    "docker build --tag neon-local .": "as make image",
     "make mutations": "it rewrites tests/simulation/mutations.md; the shard `simulation` finds the same planted bugs",
     "make stories STORIES=real-kernel": "it takes longer than CI may",
     "make release-gate": "it takes longer than CI may; test_gate.py runs its code on a small repository",

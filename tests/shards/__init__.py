@@ -211,8 +211,13 @@ SHARDS = {
     "manual": Shard(
         "admin/ local/ compat/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
         " tools/ tests/integration/operator/ tests/manual/ tests/benchmarks/ tests/public_surface.txt tests/unit/test_"
-        " tests/flaky/",
-        [*_split("operator", "admin lab"), _slow_units("release", "test_*.py"), Part("flaky", f"{_MAKE} flaky")],
+        " tests/flaky/ tests/container/ Dockerfile .dockerignore compose.yaml",
+        [
+            *_split("operator", "admin lab"),
+            _slow_units("release", "test_*.py"),
+            Part("container", "python -m tests.container pytest -q tests/container"),
+            Part("flaky", f"{_MAKE} flaky"),
+        ],
     ),
     "backups": Shard(
         "admin/ wal/ pageserver/page_service/ pageserver/api/history_api.py safekeeper/api/http_api.py"

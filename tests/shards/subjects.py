@@ -7,6 +7,7 @@ from tests.shards import PARTS, SHARDS, Part, Shard
 #: By part, patterns as those of a shard.
 SUBJECTS = {
     "operator": "roles/endpoint_certificate/files/ tests/support/pebble.py",
+    "container": "Dockerfile .dockerignore compose.yaml tools/*image tools/container- docs/start/container.md",
     "recovery": "mirror/ storage_scrubber/ tests/releases.py",
     "api": "pytest_plugin/ compute/jobs/copying/ control_plane/api/masking.py tests/support/masking_",
     "pageserver": "tests/support/redo_ tests/support/ingest_",

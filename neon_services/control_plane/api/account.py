@@ -11,6 +11,7 @@ from neon_services.control_plane.api.authorization import CALLER, default_branch
 from neon_services.control_plane.api.catalog import reveal
 from neon_services.control_plane.api.middleware import STATE, Handler
 from neon_services.control_plane.api.services import Services
+from neon_services.control_plane.state.catalogs import DEFAULT_DATABASE
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
@@ -136,7 +137,7 @@ class AccountHandlers:
         require_use(request, branch_id)
         catalog = await self._services.catalog_for_login(request.match_info["project"], branch_id)
         for what, known, cause in (
-            ("database_name", catalog.databases, Cause.DATABASE_NOT_FOUND),
+            ("database_name", (*catalog.databases, DEFAULT_DATABASE), Cause.DATABASE_NOT_FOUND),
             ("role_name", catalog.public_roles, Cause.ROLE_NOT_FOUND),
         ):
             if what not in query:

@@ -14,15 +14,20 @@ from neon_services.control_plane.state.model import ApiKey, Refused, State
 from neon_services.control_plane.state.people import User
 from neon_services.control_plane.state.rights import Caller, all_keys, caller_of
 from neon_services.control_plane.state.secrets import api_key_hash
+from neon_services.protocols.development import CLEARTEXT_HEADER
 
 SECURE_COOKIE = "__Host-neon_session"
-_LOOPBACK = re.compile(r"(?:127\.0\.0\.1|localhost|\[::1\])(?::([0-9]{1,5}))?")
+_LOOPBACK = re.compile(r"(?:127\.0\.0\.1|localhost|\[::1\])(?::[0-9]{1,5})?")
+_PORT = re.compile(r":([0-9]{1,5})$")
 
 
 def cookie_name(request: web.Request) -> str:
-    """On loopback there may be no TLS, and several clusters share the cookies of one host name."""
-    loopback = _LOOPBACK.fullmatch(request.headers.get("Host", ""))
-    return f"neon_session_{loopback[1] or ''}" if loopback else SECURE_COOKIE
+    """A development cluster has no TLS, and several of them share the cookies of one host name."""
+    host = request.headers.get("Host", "")
+    if not _LOOPBACK.fullmatch(host) and CLEARTEXT_HEADER not in request.headers:
+        return SECURE_COOKIE
+    port = _PORT.search(host)
+    return f"neon_session_{port[1] if port else ''}"
 
 
 def session_hash(cookie: str, csrf_token: str) -> str:

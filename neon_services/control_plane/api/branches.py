@@ -32,7 +32,7 @@ from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import check_annotations
 from neon_services.control_plane.nodes.timelines import BeforeBranchPoint
 from neon_services.control_plane.reconcile.removal import delete_recoverably
-from neon_services.control_plane.state.catalogs import Catalog
+from neon_services.control_plane.state.catalogs import DEFAULT_DATABASE, Catalog
 from neon_services.control_plane.state.history import former_timelines, timeline_at
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Branch, Project, Refused, State
@@ -359,13 +359,16 @@ class BranchHandlers:
 
     def _uris(self, endpoint_id: str, catalog: Catalog, caller: Caller, fallback: str) -> list[resources.Connection]:
         """``fallback``: the role for databases of an outside Postgres, whose passwords the API does not know."""
-        owners = {fallback, *(database.owner for database in catalog.databases.values())}
-        roles = {name: role for name, role in catalog.public_roles.items() if name in owners}
+        owners = {name: database.owner for name, database in catalog.databases.items()}
+        superusers = [name for name, role in catalog.public_roles.items() if role.superuser and role.password]
+        if superusers and not owners:  # the project was made for a superuser who works in the default database
+            owners = {DEFAULT_DATABASE: superusers[0]}
+        roles = {name: role for name, role in catalog.public_roles.items() if name in (fallback, *owners.values())}
         allowed = {name: role for name, role in roles.items() if caller.is_admin or not (role.superuser or role.reaches_host)}
         passwords = {name: known_password(name, role, self._services.seal) for name, role in allowed.items()}
         uris: list[resources.Connection] = []
-        for name, database in catalog.databases.items():
-            role = database.owner if passwords.get(database.owner) or not fallback else fallback
+        for name, owner in owners.items():
+            role = owner if passwords.get(owner) or not fallback else fallback
             if password := passwords.get(role):
                 uris += self._services.front.uris(endpoint_id, role, password, name)
         return uris

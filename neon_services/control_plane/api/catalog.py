@@ -99,16 +99,18 @@ def check_identifier(text: str, what: str) -> str:
     return text
 
 
-def add_role(branch: Branch, name: str, seal: PasswordSeal, *, no_login: bool = False, superuser: bool = False) -> str:
+def add_role(
+    branch: Branch, name: str, seal: PasswordSeal, *, no_login: bool = False, superuser: bool = False, password: str = ""
+) -> str:
     """Have the first compute of a new project create a role; its password. Without login there is none."""
-    branch.roles[name], password = _new_role(name, seal, no_login=no_login, superuser=superuser)
+    branch.roles[name], chosen = _new_role(name, seal, no_login=no_login, superuser=superuser, password=password)
     branch.note(CatalogChange(kind="role", name=name))
-    return password or ""
+    return chosen or ""
 
 
-def _new_role(name: str, seal: PasswordSeal, *, no_login: bool, superuser: bool) -> tuple[Role, str | None]:
+def _new_role(name: str, seal: PasswordSeal, *, no_login: bool, superuser: bool, password: str = "") -> tuple[Role, str | None]:
     role = Role(time.time(), time.time(), no_login=no_login, superuser=superuser)
-    return (role, None) if no_login else with_new_password(name, role, seal)
+    return (role, None) if no_login else with_new_password(name, role, seal, password)
 
 
 def add_database(branch: Branch, name: str, owner: str) -> None:

@@ -25,6 +25,7 @@ from neon_services.control_plane.api.settings import (
 from neon_services.control_plane.nodes.specs import operators_libraries
 from neon_services.control_plane.reconcile.quotas import after_quota_change
 from neon_services.control_plane.reconcile.removal import delete_project, recover_project
+from neon_services.control_plane.state.catalogs import DEFAULT_DATABASE
 from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES
 from neon_services.control_plane.state.endpoints import not_yet_stopped
 from neon_services.control_plane.state.ids import new_id
@@ -37,6 +38,7 @@ from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
 
 _PROJECT_PAGE, _OPERATION_PAGE = (10, 400), (1000, 1000)  # default and maximum
+_PASSWORD_MAX = 1000
 
 
 class FirstBranch(msgspec.Struct):
@@ -45,6 +47,8 @@ class FirstBranch(msgspec.Struct):
     name: Annotated[str | None, about("Defaults to main.")] = None
     role_name: Annotated[str | None, about("Defaults to the database's name with the suffix _owner.")] = None
     database_name: Annotated[str | None, about("Defaults to neondb.")] = None
+    superuser: Annotated[bool, about("Make the role a superuser. Then it and the database may be called postgres.")] = False
+    password: Annotated[str | None, about("The role's password. Defaults to a random one.")] = None
     annotations: dict[str, str] | None = None
 
 
@@ -123,6 +127,11 @@ class OperationList(resources.Operations):
 
 class OneOperation(TypedDict):
     operation: resources.Operation
+
+
+def _first_name(first: FirstBranch, name: str, what: str) -> str:
+    """Applications that were written for Postgres's container image log in as the superuser postgres. Raises Refused."""
+    return name if first.superuser and name == DEFAULT_DATABASE else check_identifier(name, what)
 
 
 def apply_wish(project: Project, wish: ProjectWish) -> None:
@@ -265,8 +274,10 @@ class ProjectHandlers:
         """Create a project with a branch, an endpoint, a role and a database."""
         wish = (await read_body(request, ProjectBody)).project
         first = wish.branch or FirstBranch()
-        database = check_identifier(first.database_name or "neondb", "database name")
-        role = check_identifier(first.role_name or f"{database}_owner", "role name")
+        database = _first_name(first, first.database_name or "neondb", "database name")
+        role = _first_name(first, first.role_name or f"{database}_owner", "role name")
+        if first.password is not None and (not 0 < len(first.password) <= _PASSWORD_MAX or "\0" in first.password):
+            raise Refused(422, f"the password must have 1 to {_PASSWORD_MAX} characters, and no NUL")
         project_id, branch_id, endpoint_id, password = new_id(), new_id("br-"), new_id("ep-"), ""
         operations: list[str] = []
 
@@ -296,8 +307,9 @@ class ProjectHandlers:
             branch = Branch(name=name, timeline=timeline, created_at=now, updated_at=now, default=True)
             branch.annotations, branch.created_by = check_annotations(first.annotations), request[CALLER].name
             project.branches[branch_id] = branch
-            password = add_role(branch, role, self._services.seal)
-            add_database(branch, database, role)
+            password = add_role(branch, role, self._services.seal, superuser=first.superuser, password=first.password or "")
+            if database != DEFAULT_DATABASE:
+                add_database(branch, database, role)
             state.projects[project_id] = project
             add_endpoint(state, project, endpoint_id, branch_id)
             operations.append(add_operation(project, "create_timeline", branch=branch_id))
@@ -312,7 +324,7 @@ class ProjectHandlers:
             "branch": responses.branch(project_id, branch_id, branch, project),
             "endpoints": [responses.endpoint(project_id, endpoint_id, project.endpoint(endpoint_id), front, None)],
             "roles": [responses.role(branch_id, role, branch.roles[role], password)],
-            "databases": [responses.database(branch_id, database, branch.databases[database])],
+            "databases": [responses.database(branch_id, name, found) for name, found in branch.databases.items()],
             "connection_uris": front.uris(endpoint_id, role, password, database),
             "operations": self._services.operations(project_id, operations),
         }

@@ -15,7 +15,8 @@ from neon_services.protocols.personal_logins import is_personal
 
 #: Every server has these, and the API does not show them.
 SYSTEM_ROLES = frozenset({"cloud_admin", "neon_superuser", "neon_logical_replication"})
-SYSTEM_DATABASES = frozenset({"postgres", "template0", "template1"})
+DEFAULT_DATABASE = "postgres"  #: every branch has it, and the API does not list it
+SYSTEM_DATABASES = frozenset({DEFAULT_DATABASE, "template0", "template1"})
 
 
 @dataclass(frozen=True, slots=True)

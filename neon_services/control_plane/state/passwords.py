@@ -17,9 +17,9 @@ from neon_services.protocols.personal_logins import is_personal
 Roles = Mapping[str, Role]
 
 
-def with_new_password(name: str, role: Role, seal: PasswordSeal) -> tuple[Role, str]:
-    """The role with a random password, and that password."""
-    password = new_password()
+def with_new_password(name: str, role: Role, seal: PasswordSeal, password: str = "") -> tuple[Role, str]:
+    """The role with the given password or else a random one, and that password."""
+    password = password or new_password()
     sealed = seal.seal(password, name)
     return replace(role, verifier=scram_verifier(password), password=sealed, updated_at=time.time(), expired=False), password
 

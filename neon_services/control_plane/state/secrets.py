@@ -6,7 +6,6 @@ hosts only, and no API key at all. A sealed password is bound to its role: put e
 
 import base64
 import hashlib
-import hmac
 import os
 import re
 import secrets
@@ -17,6 +16,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from neon_services.ground.errors import ConfigError, NeonError
+from neon_services.protocols.scram import Keys, Verifier
 
 _SCRAM_ITERATIONS = 4096
 # SQL can store any number of iterations, and computing them would hold the event loop.
@@ -42,7 +42,7 @@ def api_key_hash(key: str) -> str:
 
 
 def scram_verifier(password: str) -> str:
-    """What Postgres stores of a password (RFC 5803). Passwords made here need no normalisation."""
+    """What Postgres stores of a password (RFC 5803)."""
     return _scram_verifier(password, os.urandom(16), _SCRAM_ITERATIONS)
 
 
@@ -54,14 +54,8 @@ def fits_verifier(password: str, role: str, verifier: str) -> bool:
 
 
 def _scram_verifier(password: str, salt: bytes, iterations: int) -> str:
-    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, iterations)
-    client_key = hmac.digest(salted, b"Client Key", "sha256")
-    server_key = hmac.digest(salted, b"Server Key", "sha256")
-
-    def text(value: bytes) -> str:
-        return base64.b64encode(value).decode()
-
-    return f"SCRAM-SHA-256${iterations}:{text(salt)}${text(hashlib.sha256(client_key).digest())}:{text(server_key)}"
+    keys = Keys.of(password, salt, iterations)
+    return str(Verifier(iterations, salt, hashlib.sha256(keys.client).digest(), keys.server))
 
 
 class PasswordSeal:

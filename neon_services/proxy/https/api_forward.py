@@ -16,6 +16,7 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from neon_services.protocols.api_errors import error_body
+from neon_services.protocols.development import CLEARTEXT_HEADER
 from neon_services.proxy.control_plane import CONNECT_TIMEOUT_S, Upstreams
 from neon_services.proxy.metrics import FAILURES
 
@@ -37,6 +38,7 @@ _NOT_PASSED = frozenset(
         "trailer",
         "transfer-encoding",
         "upgrade",
+        CLEARTEXT_HEADER.lower(),
     }
 )
 CONSOLE_FILE = re.compile(r"/|(/[a-z_]+)+\.(js|css|svg)")
@@ -77,7 +79,7 @@ class ApiPassing:
                     request.method,
                     URL(url + prefix + asked.raw_path_qs, encoded=True),
                     data=body or None,
-                    headers=_passed(request.headers),
+                    headers=_passed(request.headers) if request.secure else _marked_as_cleartext(request),
                     timeout=timeout,
                     allow_redirects=False,
                 ) as answer:
@@ -96,6 +98,12 @@ class ApiPassing:
 
 def _passed(headers: "aiohttp.typedefs.LooseHeaders") -> "CIMultiDict[str]":
     return CIMultiDict((name, value) for name, value in CIMultiDict(headers).items() if name.lower() not in _NOT_PASSED)
+
+
+def _marked_as_cleartext(request: web.Request) -> "CIMultiDict[str]":
+    headers = _passed(request.headers)
+    headers[CLEARTEXT_HEADER] = "true"
+    return headers
 
 
 def _failure(status: int, message: str, kind: str = "control_plane") -> web.Response:

@@ -19,6 +19,7 @@ from aiohttp import web
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.pgwire import ServerError
 from neon_services.proxy import refusals
+from neon_services.proxy.computes import Computes
 from neon_services.proxy.https.large_bodies import SMALL_BYTES, LargeBodies, NoTurn, Turn, structure_bytes
 from neon_services.proxy.https.sql_answers import describe as describe
 from neon_services.proxy.https.sql_answers import encode_answer
@@ -26,7 +27,7 @@ from neon_services.proxy.https.sql_pool import MAX_IDLE_PER_ENDPOINT, Login, Sql
 from neon_services.proxy.https.sql_session import AnswerTooLarge, NotBegun, Result, SqlSession, StatementFailed
 from neon_services.proxy.https.sql_values import to_text
 from neon_services.proxy.metrics import FAILURES
-from neon_services.proxy.naming import endpoint_of_host, read_options, target_of
+from neon_services.proxy.naming import endpoint_of_host, read_options
 from neon_services.proxy.refusals import SQLSTATE_OF_CODE, Refusal
 
 log = logging.getLogger(__name__)
@@ -83,7 +84,7 @@ class BadRequest(NeonError):
     """The request makes no sense. The text is for the client."""
 
 
-def read_login(connection_string: str | None, zone: str) -> Login:
+async def read_login(connection_string: str | None, zone: str, computes: Computes) -> Login:
     """What the connection string says. Raises BadRequest or Refusal."""
     if not connection_string:
         raise BadRequest(f"missing header {_CONNECTION}")
@@ -97,7 +98,7 @@ def read_login(connection_string: str | None, zone: str) -> Login:
     if not url.password:
         raise BadRequest("missing password in the connection string")
     options = read_options(query.get("options", "").encode("utf-8", "replace"))
-    target = target_of(endpoint_of_host(host, zone), options)
+    target = await computes.find(endpoint_of_host(host, zone), options)
     if target is None:
         raise refusals.no_endpoint()
     user = urllib.parse.unquote(url.username)
@@ -190,7 +191,7 @@ class SqlOverHttp:
         headers = request.headers
         if "Authorization" in headers:
             raise BadRequest("JSON web tokens are not accepted here: put role and password into the connection string")
-        login = read_login(headers.get(_CONNECTION), self._zone)
+        login = await read_login(headers.get(_CONNECTION), self._zone, self._pool.computes)
         if headers.get("Neon-Pool-Opt-In") == "false":
             login = replace(login, keep=False)
         if request.content_length is None or request.content_length > _UNPROVEN_BYTES:

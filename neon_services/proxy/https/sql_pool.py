@@ -49,7 +49,7 @@ class SqlPool:
     """All such sessions of this proxy."""
 
     def __init__(self, computes: Computes) -> None:
-        self._computes = computes
+        self.computes = computes
         self._idle: dict[Login, list[_Pooled]] = {}
         self._idle_of_endpoint: Counter[str] = Counter()
         self._all: set[_Pooled] = set()
@@ -97,14 +97,14 @@ class SqlPool:
         async def connect(compute: Compute) -> SqlSession:
             return await log_in(compute, parameters, login.password)
 
-        self._computes.admit_client(address)()
-        session, leave = await self._computes.reach(login.target, address, connect)
+        self.computes.admit_client(address)()
+        session, leave = await self.computes.reach(login.target, address, connect)
         pooled: _Pooled = _Pooled(
             session, leave, asyncio.get_running_loop().call_later(MAX_AGE_S, lambda: self._expire(login, pooled))
         )
         self._all.add(pooled)
         POOLED_SESSIONS.inc()
-        forget = self._computes.moves.watch(session.compute, session.abort)
+        forget = self.computes.moves.watch(session.compute, session.abort)
         session.lost.add_done_callback(lambda _: forget())
         session.lost.add_done_callback(lambda _: self._expire(login, pooled))  # its compute stops, for instance
         return pooled
@@ -114,7 +114,7 @@ class SqlPool:
             pooled = idle[-1]  # the others may grow old
             self._forget_idle(login, pooled)
             try:
-                await self._computes.check_address(login.target.endpoint, address)
+                await self.computes.check_address(login.target.endpoint, address)
                 if pooled.reset is not None:
                     await asyncio.shield(pooled.reset)
             except BaseException:

@@ -20,7 +20,7 @@ from neon_services.proxy.https.cleartext import begin_session, greeting, read_pa
 from neon_services.proxy.https.preauth_limit import LARGE_AT_ONCE, EarlyBytes
 from neon_services.proxy.https.sql_session import SqlSession
 from neon_services.proxy.metrics import CONNECTIONS, FAILURES, OPEN_CONNECTIONS
-from neon_services.proxy.naming import asks_for_pooler, endpoint_of_host, pooled_if_possible, read_startup, target_of
+from neon_services.proxy.naming import asks_for_pooler, endpoint_of_host, pooled_if_possible, read_startup
 from neon_services.proxy.refusals import Refusal
 
 log = logging.getLogger(__name__)
@@ -116,7 +116,7 @@ class PostgresOverWebSocket:
                 if code >> 16 != 3:
                     raise ProtocolViolation(f"expected a start-up packet, not {code}")
                 startup = read_startup(packet)
-                target = target_of(endpoint, startup.options)
+                target = await self._computes.find(endpoint, startup.options)
                 if target is None:
                     raise refusals.no_endpoint()
                 await socket.send_bytes(pgwire.AUTHENTICATION_CLEARTEXT)

@@ -43,7 +43,6 @@ from neon_services.proxy.naming import (
     pooled_if_possible,
     read_startup,
     split_password,
-    target_of,
 )
 from neon_services.proxy.refusals import Refusal
 from neon_services.proxy.relay import LINGER_S
@@ -241,7 +240,7 @@ class PostgresFront:
 
     async def _serve_startup(self, client: _Client, host: str | None, startup: Startup, link: Link | None) -> None:
         """The session of a client whose startup packet the proxy has read. Raises Refusal."""
-        target = target_of(endpoint_of_host(host, self._zone), startup.options)
+        target = await self._computes.find(endpoint_of_host(host, self._zone), startup.options)
         if target is None:
             await self._serve_by_password(client, startup.plain)
             return

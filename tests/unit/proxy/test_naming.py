@@ -117,3 +117,13 @@ def test_an_endpoint_in_front_of_the_password() -> None:
 def test_a_session_is_pooled_only_if_pgbouncer_keeps_its_parameters(host, parameters, pooled):
     startup = read_startup(pgwire.startup_message({"user": "u", **parameters}))
     assert pooled_if_possible(Target("ep-x"), host, startup) == Target("ep-x", pooled=pooled)
+
+
+def test_a_branch_is_named_by_an_option_that_postgres_never_sees() -> None:
+    options = read_options(rb"-c geqo=off branch=a\ b\\c-pooler")
+    assert (options.branch, options.for_postgres, options.wants_pooler) == ("a b\\c-pooler", b"-c geqo=off", False)
+    assert target_of(None, options) is None
+    with pytest.raises(Refusal, match="both a branch and an endpoint"):
+        target_of("ep-x", options)
+    pooled = read_options(b"pooler=on")
+    assert (pooled.branch, pooled.for_postgres, pooled.wants_pooler) == (None, b"", True)

@@ -1,0 +1,56 @@
+# neon-local as a replacement for the postgres image in development and CI: see docs/start/container.md.
+ARG BASE=docker.io/library/debian:trixie-slim
+
+FROM $BASE AS server
+# initdb refuses a user without a name, and libnss-unknown gives one to any user ID. No user can be added after it.
+RUN groupadd --system --gid 999 postgres && useradd --system --uid 999 --gid 999 --home-dir /var/lib/postgresql postgres \
+ && mkdir -p /etc/postgresql-common && echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.conf \
+ && apt-get update \
+ && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
+      postgresql-17 postgresql-17-pgvector pgbouncer python3 locales ca-certificates \
+ && apt-get install --yes libnss-unknown \
+ && echo 'en_US.UTF-8 UTF-8' >/etc/locale.gen && locale-gen \
+ && rm -rf /var/lib/apt/lists/* /var/cache/apt/* /var/cache/debconf/*-old /etc/ssl/private/ssl-cert-snakeoil.key \
+ && install -d -m 1777 -o postgres -g postgres /var/lib/postgresql/data
+
+FROM server AS build
+# The server's headers are only unpacked, because their package would bring clang.
+RUN apt-get update \
+ && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
+      python3-venv gcc libc6-dev make libpq-dev libssl-dev libkrb5-dev \
+ && cd /tmp && apt-get download postgresql-server-dev-17 && dpkg --extract postgresql-server-dev-17*.deb /
+WORKDIR /source
+COPY pyproject.toml requirements.lock ./
+# The secret is optional: it holds the certificate authorities of a package mirror.
+RUN --mount=type=secret,id=authorities \
+    if [ -s /run/secrets/authorities ]; then export PIP_CERT=/run/secrets/authorities; fi \
+ && python3 -m venv /opt/neon \
+ && sed -n 's/^\([a-z][^\\]*\).*/\1/p' requirements.lock >constraints.txt \
+ && python3 -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' >needed.txt \
+ && /opt/neon/bin/pip install --no-cache-dir --constraint constraints.txt --requirement needed.txt setuptools wheel
+COPY neon_native neon_native
+COPY postgres_ext postgres_ext
+RUN make --silent --jobs="$(nproc)" -C neon_native OUT=/opt/neon/libraries/native \
+ && make --silent --jobs="$(nproc)" -C postgres_ext OUT=/opt/neon/libraries/pg17 PG_CONFIG=/usr/lib/postgresql/17/bin/pg_config
+COPY neon_services neon_services
+# Of botocore's several hundred descriptions of services, only those that S3 and its credentials need stay.
+RUN /opt/neon/bin/pip install --no-cache-dir --no-deps --no-build-isolation . \
+ && /opt/neon/bin/pip uninstall --yes --quiet setuptools wheel pip \
+ && find /opt/neon/lib/*/site-packages/botocore/data -mindepth 1 -maxdepth 1 -type d ! -name s3 ! -name 's[st][os]*' -exec rm -r {} + \
+ && find /opt/neon/lib/*/site-packages/numpy -name tests -prune -exec rm -r {} + \
+ && rm /opt/neon/lib/*/site-packages/zstandard/_cffi* \
+ && strip --strip-debug /opt/neon/lib/*/site-packages/uvloop/*.so /opt/neon/lib/*/site-packages/zstandard/*.so \
+ && rm -r /opt/neon/libraries/*/objects /opt/neon/libraries/*/*.o.d
+
+FROM server
+COPY --from=build /opt/neon /opt/neon
+COPY tools/container-entrypoint /usr/local/bin/
+RUN mkdir /docker-entrypoint-initdb.d
+# With PGHOST and PGPASSFILE, psql and pg_isready work in the container without further arguments.
+ENV PATH=/opt/neon/bin:/usr/lib/postgresql/17/bin:/usr/local/bin:/usr/sbin:/usr/bin NEON_LIB_DIR=/opt/neon/libraries \
+    LANG=en_US.utf8 PGHOST=127.0.0.1 PGPASSFILE=/var/lib/postgresql/data/neon/pgpass
+USER postgres
+EXPOSE 5432 4480
+HEALTHCHECK --interval=2s --timeout=10s --start-period=120s CMD ["pg_isready", "--quiet"]
+ENTRYPOINT ["container-entrypoint"]
+CMD ["postgres"]

@@ -1,0 +1,154 @@
+"""The project that ``neon-local --postgres-env`` puts behind the plain connection string.
+
+Invariant: the record names the project only after every initial script has succeeded, and no client reaches the project before
+that. A start that finds a record without a project deletes what the earlier attempt has left, and begins again.
+"""
+
+import json
+import os
+import subprocess
+import urllib.error
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+
+from neon_services.ground.errors import ConfigError, NeonError
+from neon_services.local import services
+from neon_services.local.control_plane import ControlPlane
+from neon_services.local.init_scripts import PSQL, run_scripts
+from neon_services.local.postgres_env import DEFAULT_LOCALE, Locale, PostgresEnv
+from neon_services.local.processes import write_private
+
+RECORD = "default-project.json"
+_NEVER = -1
+#: Testcontainers and other tools wait until the log has this line twice, as the image of Postgres writes it at a first start.
+READY = "database system is ready to accept connections"
+_SET_LOCALE = """
+BEGIN;
+UPDATE pg_database SET datcollate = :'collate', datctype = :'ctype';
+UPDATE pg_database SET datcollversion = pg_database_collation_actual_version(oid) WHERE datallowconn;
+COMMIT;
+"""
+
+
+class Record(msgspec.Struct):
+    project: str = ""
+    user: str = ""
+    database: str = ""
+    endpoint_settings: dict[str, Any] = {}  #: those that were given last
+
+
+class DefaultProject:
+    """Create it before the services start, because it refuses a directory that does not fit."""
+
+    def __init__(self, control: ControlPlane, wanted: PostgresEnv | None) -> None:
+        """Without ``wanted``, the directory must have a record. Raises ConfigError."""
+        self._control, self._wanted, self._path = control, wanted, control.base / RECORD
+        try:
+            self.record = msgspec.json.decode(self._path.read_bytes(), type=Record) if self._path.exists() else Record()
+        except msgspec.DecodeError as error:
+            raise ConfigError(f"{self._path} is corrupt ({error}): restore it, or choose a new directory with --data") from None
+        if not self._path.exists() and (control.base / "remote").exists():
+            raise ConfigError(
+                f"{control.base} was made without --postgres-env: omit that, or choose a new directory with --data"
+            )
+        if not self.record.project:
+            if wanted is None:
+                raise ConfigError(f"the first start in {control.base} has not finished: start again with --postgres-env")
+            if not wanted.password:
+                raise ConfigError("POSTGRES_PASSWORD is not set: the first start needs the superuser's password")
+            _check_locale(wanted.locale)
+            self._save()
+
+    def _save(self) -> None:
+        write_private(self._path, msgspec.json.encode(self.record).decode())
+
+    def start(self) -> None:
+        """Create the project or apply changed settings, and start the default branch. Raises NeonError."""
+        try:
+            if self._wanted is not None and not self.record.project:
+                self._create(self._wanted)
+                return
+            print("the directory has a database already, so POSTGRES_* and the initial scripts are not used")
+            if self._wanted is not None and self._wanted.endpoint_settings != self.record.endpoint_settings:
+                self._configure(self._wanted.endpoint_settings)
+            for endpoint in self._endpoints():
+                self._call("POST", f"/endpoints/{endpoint['id']}/start")
+        except urllib.error.HTTPError as error:
+            if error.code != 422:
+                raise
+            raise ConfigError(json.loads(error.msg.partition(": ")[2])["message"]) from None
+
+    def _call(self, method: str, path: str, body: Any = None) -> Any:
+        return self._control.call(method, f"/projects/{self.record.project}{path}", body)
+
+    def _endpoints(self) -> list[dict[str, Any]]:
+        """The default branch's primary. Users may have deleted it or the project, and need the API to mend that."""
+        try:
+            branch = next(found for found in self._call("GET", "/branches")["branches"] if found["default"])
+        except urllib.error.HTTPError as error:
+            if error.code != 404:
+                raise
+            print(f"warning: project {self.record.project} was deleted, so the plain connection string leads nowhere")
+            return []
+        endpoints = self._call("GET", f"/branches/{branch['id']}/endpoints")["endpoints"]
+        return [found for found in endpoints if found["type"] == "read_write" and not found["disabled"]]
+
+    def _configure(self, settings: dict[str, Any]) -> None:
+        if endpoints := self._endpoints():
+            self._call("PATCH", "", {"project": {"default_endpoint_settings": {"settings": settings}}})
+            self._call("PATCH", f"/endpoints/{endpoints[0]['id']}", {"endpoint": {"settings": settings}})
+        self.record.endpoint_settings = settings
+        self._save()
+
+    def _create(self, wanted: PostgresEnv) -> None:
+        for earlier in self._control.projects():
+            self._control.call("DELETE", f"/projects/{earlier['id']}")
+        login = {"role_name": wanted.user, "database_name": wanted.database, "password": wanted.password, "superuser": True}
+        wish = {"name": "local", "branch": login, "default_endpoint_settings": {"settings": wanted.endpoint_settings}}
+        made = self._control.call("POST", "/projects", {"project": wish})
+        project, endpoint = made["project"]["id"], made["endpoints"][0]["id"]
+        # A suspension would end the idle connections of an application that does not expect one.
+        self._control.call(
+            "PATCH", f"/projects/{project}/endpoints/{endpoint}", {"endpoint": {"suspend_timeout_seconds": _NEVER}}
+        )
+        environment = _script_environment(wanted, self._control.wake(endpoint))
+        _set_locale(wanted, environment)
+        print(f"{READY} of the initial scripts")
+        if wanted.scripts is not None:
+            run_scripts(wanted.scripts, environment)
+        password = wanted.password.replace("\\", "\\\\").replace(":", "\\:")
+        write_private(
+            self._control.base / "pgpass", "".join(f"{host}:*:*:*:{password}\n" for host in (services.HOST, "localhost"))
+        )
+        self.record = Record(project, wanted.user, wanted.database, wanted.endpoint_settings)
+        self._save()
+
+    def uri(self, address: str) -> str:
+        """The plain connection string, without the password."""
+        return f"postgresql://{quote(self.record.user, safe='')}@{address}/{quote(self.record.database, safe='')}"
+
+
+def _check_locale(locale: Locale) -> None:
+    for name in set(locale) - {"C", "POSIX"}:
+        if subprocess.run(["locale", "charmap"], env={"LC_ALL": name}, capture_output=True, check=False).stdout != b"UTF-8\n":
+            raise ConfigError(f"{name} is not an installed UTF-8 locale: set LANG or --locale to one that `locale -a` lists")
+
+
+def _set_locale(wanted: PostgresEnv, environment: dict[str, str]) -> None:
+    """No index depends on it yet: the databases are new, and the catalogs sort by the collation C."""
+    if set(wanted.locale) == {DEFAULT_LOCALE}:
+        return
+    names = [f"--set={name}={value}" for name, value in wanted.locale._asdict().items()]
+    done = subprocess.run([*PSQL, "--quiet", *names], input=_SET_LOCALE, env=environment, text=True, check=False)
+    if done.returncode:
+        raise NeonError(f"cannot give the new databases the locale {wanted.locale.collate}: see the error above")
+
+
+def _script_environment(wanted: PostgresEnv, port: int) -> dict[str, str]:
+    """In it, psql reaches the compute directly, because the proxy does not run yet."""
+    inherited = {name: value for name, value in os.environ.items() if name not in ("PGHOSTADDR", "PGSERVICE", "PGSSLMODE")}
+    of_image = {"POSTGRES_USER": wanted.user, "POSTGRES_PASSWORD": wanted.password, "POSTGRES_DB": wanted.database}
+    login = {"PGUSER": wanted.user, "PGPASSWORD": wanted.password, "PGDATABASE": wanted.database}
+    return inherited | of_image | login | {"PGHOST": services.HOST, "PGPORT": str(port)}

@@ -1,0 +1,185 @@
+"""The processes of one neon-local directory: how they start and stop, and what the user is told about them."""
+
+import os
+import shlex
+import subprocess
+from pathlib import Path
+
+import msgspec
+
+from neon_services.ground.errors import ConfigError, NeonError
+from neon_services.ground.ids import TenantId, TimelineId
+from neon_services.ground.net import Endpoint as Address
+from neon_services.ground.process import die_with_parent
+from neon_services.local import services
+from neon_services.local.cluster import Cluster
+from neon_services.local.control_plane import ControlPlane, for_drivers
+from neon_services.local.default_project import READY, RECORD, DefaultProject
+from neon_services.local.postgres_env import PostgresEnv
+from neon_services.local.processes import Process, write_private
+from neon_services.local.state import PORTS, choose_ports, claim, read_state
+from neon_services.local.tokens import Tokens
+from neon_services.protocols.oidc_settings import read_oidc_settings
+
+_STOP_TIMEOUT_S = 60.0
+_OIDC_COPY = "control_plane-oidc.json"  # the services' user may be unable to read the original
+
+
+class LocalCluster(Cluster):
+    """The cluster of one directory: storage, control plane, one compute host and a proxy."""
+
+    def __init__(
+        self,
+        data: Path,
+        majors: list[int],
+        cache_limit_mb: int = 0,
+        wanted: PostgresEnv | None = None,
+        listen: str = services.HOST,
+    ) -> None:
+        """Read the state, or make a new one. Raises ConfigError."""
+        self.state = read_state(data / "state.json", majors)
+        if wanted is not None:  # applications rely on these
+            self.state.ports |= {"proxy": wanted.port or PORTS["proxy"], "console": PORTS["console"]}
+        self.state.ports = choose_ports(self.state.ports, claim)
+        self.state.save(data / "state.json")
+        ports, tokens = self.state.ports, Tokens(data)
+        super().__init__(
+            data,
+            TenantId.parse(self.state.tenant),
+            TimelineId.parse(self.state.timeline),
+            major=self.state.pg_major,
+            password="",
+            port=ports.__getitem__,
+            tokens=tokens,
+        )
+        mine = (ports[name] for name in ("control plane", "compute agent", "proxy", "proxy http"))
+        self.control = ControlPlane(data, tokens, *mine, https_port=ports["proxy https"])
+        self.control.agent.argv += [f"--cache-limit-mb={cache_limit_mb}"]
+        self.control.proxy.argv += [f"--control-plane={self.control.url}", f"--local-web={services.HOST}:{ports['console']}"]
+        self.control_plane_port = self.control.port
+        self._wanted, self._host = wanted, services.HOST
+        self._default = DefaultProject(self.control, wanted) if wanted is not None or (data / RECORD).exists() else None
+        if listen != services.HOST:
+            self._listen_on(listen)
+        if wanted is not None and wanted.public_port:
+            self.control.process.argv += [f"--proxy-port={wanted.public_port}"]
+        self.started: list[Process] = []
+        self.uri = self._console_key = ""
+
+    def _listen_on(self, host: str) -> None:
+        """Only the proxy does, and it asks every client for a password or a key. Of a repeated option, the last counts."""
+        if self._default is None:
+            raise ConfigError("--listen needs a password: set POSTGRES_PASSWORD, and start a new directory with --postgres-env")
+        options = {"--proxy": "proxy", "--wss": "proxy https", "--local-web": "console"}
+        self.control.proxy.argv += [
+            f"{option}={Address(host, self.state.ports[name]).netloc}" for option, name in options.items()
+        ]
+        self.control.proxy.argv += ["--cleartext-anywhere"]
+        self._host = "localhost" if host in ("0.0.0.0", "::") else host
+
+    def enable_sign_in(self, config: Path) -> None:
+        """Raises ConfigError."""
+        settings = read_oidc_settings(config, f"http://{services.HOST}:{self.state.ports['console']}")
+        write_private(self.base / _OIDC_COPY, msgspec.json.encode(settings).decode())
+        self.control.process.argv += [f"--oidc-config={self.base / _OIDC_COPY}"]
+        print(f"the redirect URI to register at {settings.issuer} is {settings.console_url.rstrip('/')}/api/v2/oauth/callback")
+
+    def start(self) -> None:
+        """Start everything, and return when Postgres serves. Raises ServiceFailed."""
+        print("starting the control plane, the storage broker, three safekeepers, the pageserver and the proxy")
+        for note in self._wanted.notes if self._wanted else ():
+            print(f"note: {note}")
+        self.control.start(self._start, with_proxy=self._default is None, key=self._wanted.api_key if self._wanted else "")
+        self.control.register(self)
+        self._console_key = self.control.renew_console_key()
+        if self.state.created and not self.control.projects():  # by a version without a control plane
+            self.control.adopt(self)
+        self.start_services(self._start)
+        print(f"starting Postgres {self.major}")
+        try:
+            if self._default is None:
+                self.uri = self.control.connect()
+            else:
+                self._start_default_project(self._default)
+        except TimeoutError as error:
+            raise NeonError(
+                f"Postgres has not started in time: see the logs in {self.base}. If safekeepers have lost their data, start "
+                f"again, and meanwhile run: neon-admin --data {shlex.quote(str(self.base))} recover"
+            ) from error
+
+    def _start_default_project(self, default: DefaultProject) -> None:
+        """The proxy starts last, so that its port is closed until a query succeeds."""
+        default.start()
+        self.control.proxy.argv += [f"--default-project={default.record.project}"]
+        self._start(self.control.proxy)
+        self.control.wait_for(self.control.proxy)
+        self.uri = default.uri(self._address("proxy"))
+        print(READY)
+
+    def _address(self, service: str) -> str:
+        return Address(self._host, self.state.ports[service]).netloc
+
+    def _start(self, process: Process) -> None:
+        if process.log.exists():
+            process.log.replace(process.log.with_suffix(".log.old"))
+        self.started.append(process)
+        process.start(die_with_parent(os.getpid(), "KILL"))
+
+    def wait(self) -> Process:
+        """The first service that ends."""
+        while True:
+            pid = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT).si_pid  # type: ignore[union-attr]
+            for process in self.started:
+                if process.popen is not None and process.popen.pid == pid:
+                    return process
+            os.waitpid(pid, 0)  # an orphan of one of them
+
+    def stop(self) -> None:
+        """Stop everything, Postgres first: its last WAL goes to the safekeepers."""
+        killed: list[str] = []
+        first = [self.control.agent, self.control.proxy, self.control.process]
+        for process in [*first, *(other for other in reversed(self.started) if other not in first)]:
+            if process.running:
+                try:
+                    process.stop(_STOP_TIMEOUT_S)
+                except subprocess.TimeoutExpired:
+                    process.kill()
+                    killed.append(f"{process.name} did not stop in {_STOP_TIMEOUT_S:g} s and was killed: see {process.log}")
+        if killed:
+            raise NeonError("; ".join(killed))
+
+    def describe(self) -> str:
+        """How to connect, and where to look."""
+        if self._default is not None:
+            return self._describe_default_project()
+        web = f"{services.HOST}:{self.state.ports['proxy https']}"
+        return f"""
+  psql '{self.uri}'
+
+The console; this link logs you in until the next start:
+  http://{services.HOST}:{self.state.ports["console"]}/#login={self._console_key}
+
+For applications (psql, asyncpg, node-postgres, postgres.js):
+  DATABASE_URL='{for_drivers(self.uri)}'
+
+Postgres is suspended after five idle minutes (scale to zero), and starts again when a client connects.
+Manage projects and branches with Neon's own tools:
+  {self.control.exports()}
+  npx neonctl projects list
+Neon's serverless driver needs NODE_EXTRA_CA_CERTS={shlex.quote(str(self.base / "tls" / "ca-local.pem"))} and:
+  neonConfig.fetchEndpoint = 'https://{web}/sql'; neonConfig.wsProxy = '{web}/v2'
+Data, logs, the bucket (remote, remote-wal) and the CA certificate (tls/ca-local.pem) are in {self.base}
+Ctrl-C stops everything; the next start continues with the same data."""
+
+    def _describe_default_project(self) -> str:
+        web = f"http://{self._address('console')}"
+        return f"""
+  psql '{self.uri}'
+
+Another branch is at {self.uri}?options=branch%3DNAME
+
+The console; this link logs you in until the next start:
+  {web}/#login={self._console_key}
+
+For neonctl and the pytest plugin, NEON_API_HOST is {web}/api/v2, and NEON_API_KEY is in {self.base / "api-key"}
+Data and logs are in {self.base}"""

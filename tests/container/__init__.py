@@ -1,0 +1,1 @@
+"""The container image, with podman: ``python -m tests.container pytest tests/container``."""

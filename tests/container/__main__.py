@@ -1,0 +1,51 @@
+"""Build the image, and run a module without a network: ``python -m tests.container pytest tests/container``.
+
+It needs root. Podman keeps its images below .cache, and makes its bridges in the test's network namespace.
+"""
+
+import os
+import resource
+import subprocess
+import sys
+import zlib
+
+from tests.clients import __main__ as clients
+from tests.manual import REPOSITORY, documented
+
+_STORE = REPOSITORY / ".cache/containers"
+_RUN = f"/run/neon-containers-{zlib.crc32(bytes(REPOSITORY)):x}"  # it must be short, and empty after a reboot
+_CLIENTS = {name: clients.COMMANDS[name] for name in ("cli", "orms")} | {
+    "containers": (*clients.PIP, "testcontainers==4.13.*", "podman-compose==1.5.*")
+}
+
+
+def _configure_podman():
+    """Podman's defaults need systemd, cgroup v2 and high limits."""
+    _STORE.mkdir(parents=True, exist_ok=True)
+    files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    settings = {
+        "CONTAINERS_CONF": (
+            f'[containers]\ndefault_ulimits = ["nofile={files}:{files}", "nproc=4096:4096"]\n'
+            '[network]\nnetwork_backend = "netavark"\n'
+            f'[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\ntmp_dir = "{_RUN}/tmp"\n'
+        ),
+        "CONTAINERS_STORAGE_CONF": f'[storage]\ndriver = "overlay"\ngraphroot = "{_STORE}/images"\nrunroot = "{_RUN}"\n',
+    }
+    for variable, text in settings.items():
+        (_STORE / variable).write_text(text)
+        os.environ[variable] = str(_STORE / variable)
+
+
+def main(arguments):
+    if not arguments or arguments[0].startswith("-"):
+        print(__doc__)
+        return 2
+    subprocess.run([REPOSITORY / "tools/install-packages", "container"], check=True)
+    _configure_podman()
+    subprocess.run(f"ENGINE=podman {documented('make image BASE=mmdebstrap')}", shell=True, cwd=REPOSITORY, check=True)
+    subprocess.run(["podman", "image", "prune", "--force", "--filter=until=24h"], check=True, stdout=subprocess.DEVNULL)
+    return clients.main(arguments, _CLIENTS)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,146 @@
+"""docs/start/container.md as written, and what a container must do beyond that."""
+
+import json
+import re
+import socket
+import subprocess
+import sys
+
+import psycopg
+import pytest
+import yaml
+
+from tests.clients import INSTALLED, install_neonctl
+from tests.manual import REPOSITORY, documented, example_files
+from tests.manual.shell import Shell
+from tests.manual.transcript import transcript
+from tests.support.local_support import execute
+from tests.waiting import wait_until
+
+PAGE = "start/container.md"
+KEY = "my-key-for-development"
+PUBLISHED = ("--publish=127.0.0.1:15432:5432", "--publish=127.0.0.1:14480:4480")
+URL = "postgresql://postgres:secret@localhost:15432/postgres"
+
+
+def podman(*arguments, status=0):
+    done = subprocess.run(["podman", *arguments], text=True, capture_output=True, timeout=300)
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stdout + (done.stderr if status else "")
+
+
+def run(*options, command=()):
+    podman("run", "--detach", "--name=db", "--env=POSTGRES_PASSWORD=secret", *PUBLISHED, *options, "neon-local", *command)
+
+
+def wait_healthy():
+    def is_healthy():
+        assert podman("inspect", "--format={{.State.Running}}", "db") == "true\n", podman("logs", "db")
+        return subprocess.run(["podman", "healthcheck", "run", "db"], capture_output=True).returncode == 0
+
+    wait_until(is_healthy, "the health check", 180)
+
+
+@pytest.fixture(autouse=True)
+def nothing_left():
+    if [name for _, name in socket.if_nameindex() if not name.startswith(("lo", "podman", "veth"))]:
+        pytest.fail("containers get no network: run python -m tests.container pytest tests/container", pytrace=False)
+    yield
+    podman("rm", "--all", "--force", "--time=0")
+    podman("volume", "rm", "--all")
+    podman("network", "prune", "--force")
+
+
+@pytest.fixture
+def shell(tmp_path):
+    made = Shell(tmp_path, HOME=str(tmp_path), DO_NOT_TRACK="1", PYTHONPATH=str(INSTALLED / "containers"))
+    made.install("docker", "podman")
+    install_neonctl(made)
+    for page in (PAGE, "guides/pytest.md"):
+        for name, text in example_files(page).items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(text)
+    return made
+
+
+def test_the_page(shell, tmp_path):
+    transcript("start/container.md", shell)
+    assert re.search(r"http://localhost:4480/#login=napi_\w+", shell.run(documented("docker logs db")))
+    (tmp_path / "node_modules/@neondatabase").symlink_to(INSTALLED / "orms/node_modules/@neondatabase")
+    (tmp_path / "node_modules/ws").symlink_to(INSTALLED / "orms/node_modules/ws")
+    assert shell.run("node --experimental-websocket serverless.mjs").splitlines() == ["[ { count: '1' } ]"] * 2
+    shell.environment |= {"NEON_API_HOST": "http://localhost:4480/api/v2", "NEON_API_KEY": KEY}
+    assert execute(shell.run(documented("neonctl connection-string")).strip() + "&hostaddr=127.0.0.1", "table notes") == [(1,)]
+
+
+def test_any_user_runs_it_without_privileges_and_no_stop_loses_a_commit(tmp_path):
+    (tmp_path / "1.sql").write_text("create table t (how text); create extension vector; select pg_sleep(3)")
+    (tmp_path / "2.sh").write_text("""psql -U "$POSTGRES_USER" -c "insert into t values ('a script')" """)
+    tmp_path.chmod(0o755)
+    limits = ("--user=4711:4711", "--passwd=false", "--cap-drop=all", "--security-opt=no-new-privileges", "--read-only")
+    run(*limits, "--volume=db:/var/lib/postgresql/data", f"--volume={tmp_path}:/docker-entrypoint-initdb.d:ro")
+    wait_healthy()
+    assert podman("exec", "db", "psql", "-U", "postgres", "-Atc", "table t") == "a script\n"
+    assert execute(URL, "select 'a' < 'B'") == [(True,)], "the image of Postgres sorts by en_US.utf8"
+    for how, end in (("SIGKILL", "kill"), ("SIGTERM", "stop")):
+        with psycopg.connect(URL, autocommit=True) as session:
+            session.execute("insert into t values (%s)", [how])
+            podman(end, *(["--time=120"] if end == "stop" else []), "db")
+        assert podman("wait", "db") == ("0\n" if end == "stop" else "137\n")
+        podman("start", "db")
+        wait_healthy()
+    assert execute(URL, "table t") == [("a script",), ("SIGKILL",), ("SIGTERM",)]
+    assert podman("run", "--rm", "neon-local", "sh", "-c", "command -v cc gcc clang make || true") == ""
+
+
+def test_the_plugin_and_the_console_work_on_other_ports_and_from_another_container(shell):
+    podman("network", "create", "application")
+    run("--network=application", f"--env=NEON_API_KEY={KEY}", command=("postgres", "-c", "fsync=off", "-c", "work_mem=7MB"))
+    wait_healthy()
+    shell.environment |= {"NEON_API_HOST": "http://127.0.0.1:14480/api/v2", "NEON_API_KEY": KEY, "NEON_PUBLIC_PORT": "15432"}
+    assert "3 passed" in shell.run("pytest -q test_orders.py")
+    beside = ("run", "--rm", "--network=application", "neon-local")
+    assert podman(*beside, "psql", "postgresql://postgres:secret@db/postgres", "-Atc", "show work_mem") == "7MB\n"
+    assert "password authentication failed" in podman(*beside, "psql", "postgresql://postgres:wrong@db/postgres", status=2)
+    log_in = f"""
+import json, urllib.request as web
+browser = web.build_opener(web.HTTPCookieProcessor())
+assert b'<html' in browser.open('http://db:4480/').read()
+session = json.load(browser.open(web.Request('http://db:4480/api/v2/session', b'', {{'Authorization': 'Bearer {KEY}'}})))
+listing = web.Request('http://db:4480/api/v2/projects', None, {{'X-CSRF-Token': session['csrf_token']}})
+print(browser.open(listing).read().decode())
+"""
+    assert [project["name"] for project in json.loads(podman(*beside, "python3", "-c", log_in))["projects"]] == ["local"]
+
+
+def test_a_wrong_start_says_why_and_leaves_the_volume_alone(tmp_path):
+    assert "POSTGRES_PASSWORD is not set" in podman("run", "--rm", "neon-local", status=2)
+    (tmp_path / "PG_VERSION").write_text("17\n")
+    tmp_path.chmod(0o777)
+    volume = f"--volume={tmp_path}:/var/lib/postgresql/data"
+    assert "pg_dump" in podman("run", "--rm", "--env=POSTGRES_PASSWORD=secret", volume, "neon-local", status=2)
+    assert [path.name for path in tmp_path.iterdir()] == ["PG_VERSION"]
+
+
+def test_compose(shell):
+    shell.environment["POSTGRES_PASSWORD"] = "secret"
+    shell.run(f"{sys.executable} -m podman_compose --in-pod=false --file {REPOSITORY}/compose.yaml up --detach --no-build")
+    url = "postgresql://app:secret@localhost:5432/app"
+    assert wait_until(lambda: execute(url, "select current_user"), "the service", 180) == [("app",)]
+
+
+def test_the_service_of_the_workflow(shell, tmp_path):
+    job = yaml.safe_load((tmp_path / ".github/workflows/test.yml").read_text())["jobs"]["test"]
+    service = job["services"]["db"]
+    options = [f"--env={name}={value}" for name, value in service["env"].items()] + [f"--publish={p}" for p in service["ports"]]
+    podman("run", "--detach", "--name=db", *options, service["image"].removeprefix("YOUR_REGISTRY/"))
+    wait_healthy()
+    assert "(1 row)" in shell.run(job["steps"][0]["run"])
+
+
+def test_testcontainers(shell, tmp_path):
+    engine = tmp_path / "engine"
+    shell.environment |= {"DOCKER_HOST": f"unix://{engine}", "TESTCONTAINERS_RYUK_DISABLED": "true"}
+    with shell.background(f"podman system service --time=0 unix://{engine}"):
+        wait_until(engine.exists, "podman's API")
+        assert "1 passed" in shell.run("pytest -q --noconftest test_with_container.py")

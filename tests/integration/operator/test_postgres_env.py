@@ -1,0 +1,135 @@
+"""``neon-local --postgres-env``: what the container does, without a container."""
+
+import gzip
+import json
+import re
+import shlex
+import signal
+import socket
+import subprocess
+import urllib.error
+import urllib.request
+from urllib.parse import quote
+
+import psycopg
+import pytest
+
+from neon_services.local.services import http
+from tests.manual import documented
+from tests.support.cluster import free_port
+from tests.support.local_support import execute
+from tests.support.local_support import local as local
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+PASSWORD = "p@ss:\\ wo\u0308rd\u00a0"  # SASLprep changes its last two parts
+KEYS = "the-first-key-of-this-test", "the-second-key-of-this-test"
+
+
+@pytest.fixture
+def port(local, monkeypatch):
+    """The port that the documented command will listen on. Its scripts are in ./initdb."""
+    number = free_port()
+    monkeypatch.chdir(local.data.parent)
+    (local.data.parent / "initdb").mkdir()
+    for name, value in {"POSTGRES_PASSWORD": PASSWORD, "PGPORT": str(number), "LANG": "C.UTF-8"}.items():
+        monkeypatch.setenv(name, value)
+    local.argv += shlex.split(documented("POSTGRES_PASSWORD=secret neon-local"))[2:]
+    return number
+
+
+def connect_string(port, user="postgres", database="postgres", options=""):
+    return f"postgresql://{user}:{quote(PASSWORD, safe='')}@127.0.0.1:{port}/{database}?options={quote(options)}"
+
+
+def refusal(argv, status=2):
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=120)
+    assert done.returncode == status and "Traceback" not in done.stderr, done.stderr
+    return done.stderr
+
+
+def stop(local):
+    local.signal(signal.SIGTERM)
+    assert local.wait() == 0, local.text
+
+
+def web_of(local):
+    return re.search(r"(http://\S+)/#login", local.text)[1]
+
+
+def test_a_plain_connection_string_reaches_main_and_a_name_reaches_its_branch(local, port, monkeypatch):
+    monkeypatch.setenv("POSTGRES_USER", "app")
+    monkeypatch.setenv("NEON_API_KEY", KEYS[0])
+    (local.data.parent / "initdb/1.sql.gz").write_bytes(gzip.compress(b"create table t (n int); select pg_sleep(1)"))
+    (local.data.parent / "initdb/2.sh").write_text('psql -d "$POSTGRES_DB" -c "insert into t values (1)"')
+    main = connect_string(port, "app", "app")
+    local.launch()
+    wait_until(lambda: socket.create_connection(("127.0.0.1", port)).close() is None, "the port to open", 120)
+    assert execute(main, "select n, current_setting('is_superuser'), current_setting('max_connections') from t") == [
+        (1, "on", "200")
+    ]
+    wait_until(lambda: "#login" in local.text, "its description")
+    assert local.text.count("database system is ready to accept connections") == 2
+
+    api = f"{web_of(local)}/api/v2/projects"
+    api += "/" + http("GET", api, token=KEYS[0])["projects"][0]["id"]
+    wish = {"branch": {"name": "fix ä\\1"}, "endpoints": [{"type": "read_write"}]}
+    made = http("POST", f"{api}/branches", wish, token=KEYS[0])
+    assert made["connection_uris"][0]["connection_parameters"]["password"] == PASSWORD
+    branch = connect_string(port, "app", "app", "branch=fix\\ ä\\\\1 -c work_mem=7MB")
+    execute(branch, "update t set n = 2")
+    assert execute(branch, "select n, current_setting('work_mem') from t") == [(2, "7MB")]
+    for url, expected in ((main, "1"), (branch, "2")):
+        request = urllib.request.Request(f"{web_of(local)}/sql", b'{"query": "table t"}', {"Neon-Connection-String": url})
+        assert str(json.load(urllib.request.urlopen(request))["rows"][0]["n"]) == expected
+
+    http("POST", f"{api}/branches", {"branch": {"name": "bare"}}, token=KEYS[0])
+    both = f"branch=main endpoint={made['endpoints'][0]['id']}"
+    for options, text in (("branch=fix", "no branch 'fix'"), ("branch=bare", "has no endpoint"), (both, "both a branch and")):
+        with pytest.raises(psycopg.OperationalError, match=text):
+            execute(connect_string(port, "app", "app", options), "select")
+    stop(local)
+
+    for name, value in (("POSTGRES_PASSWORD", "ignored"), ("NEON_API_KEY", KEYS[1])):
+        monkeypatch.setenv(name, value)
+    local.argv[-1] = "max_connections=150"
+    local.start()
+    assert execute(main, "select n, current_setting('max_connections') from t") == [(1, "150")]
+    assert http("GET", f"{web_of(local)}/api/v2/projects", token=KEYS[1])["projects"]
+    with pytest.raises(urllib.error.HTTPError, match="401"):
+        http("GET", f"{web_of(local)}/api/v2/projects", token=KEYS[0])
+    stop(local)
+
+    local.argv = local.argv[: local.argv.index("--postgres-env")]
+    local.start()
+    assert execute(branch, "table t") == [(2,)]
+
+
+def test_after_a_failed_script_the_next_start_begins_with_an_empty_database(local, port):
+    script = local.data.parent / "initdb/1.sql"
+    script.write_text("create table t as select 1 as n; select 1 / 0")
+    assert "1.sql failed" in refusal(local.argv, status=1)
+    assert "has not finished" in refusal(local.argv[: local.argv.index("--postgres-env")])
+    script.write_text("create table t as select 2 as n")
+    local.start()
+    assert execute(connect_string(port), "table t") == [(2,)]
+
+
+def test_it_listens_beyond_loopback_only_with_a_password(local, port, monkeypatch):
+    plain = local.argv[: local.argv.index("--postgres-env")]
+    assert "--listen needs a password" in refusal([*plain, "--listen=127.0.0.2"])
+    monkeypatch.delenv("POSTGRES_PASSWORD")
+    assert "POSTGRES_PASSWORD is not set" in refusal([*local.argv, "--listen=127.0.0.2"])
+    monkeypatch.setenv("POSTGRES_PASSWORD", PASSWORD)
+    assert "'archive_command' cannot be set" in refusal([*local.argv, "-c", "archive_command=true"])
+    local.argv += ["--listen=127.0.0.2"]
+    local.start()
+    assert execute(connect_string(port).replace("127.0.0.1", "127.0.0.2"), "select current_user") == [("postgres",)]
+    with pytest.raises(psycopg.OperationalError, match="no password supplied"):
+        execute(f"postgresql://postgres@127.0.0.2:{port}/postgres", "select")
+
+
+def test_a_directory_that_was_made_without_it_is_left_alone(local, port):
+    (local.data / "remote").mkdir(parents=True)
+    local.data.chmod(0o777)
+    assert "was made without --postgres-env" in refusal(local.argv)
