@@ -22,7 +22,7 @@ CLEAN_STOP = "neon.clean_stop"
 #: Marks a timeline that began as a branch, so that compute_ctl detaches it from its parent's publishers. Ingest writes it with
 #: the first record; WAL cannot, and branches that an earlier release has started have none.
 BRANCHED = "neon.branched"
-#: What was in the cache lately (postgres_ext/neon/cache/hot_pages.c) or at a clean stop (compute/datadir/hot_pages.py).
+#: What was in the cache lately (postgres_ext/neon/cache/warming/hot_pages.c) or at a clean stop (compute/datadir/hot_pages.py).
 HOT_PAGES = "neon.hot"
 #: Written by a shutdown and read by the next start; stale after anything else. The last one says what was in shared buffers.
 STATISTICS = ("pg_stat/pgstat.stat", "pg_stat/pg_stat_statements.stat", "autoprewarm.blocks")

@@ -3,7 +3,7 @@ PG_CONFIG ?= pg_config
 OUT ?= ../../build/lib/pg$(shell $(PG_CONFIG) --version | sed 's/^PostgreSQL \([0-9]*\).*/\1/')
 CC ?= cc
 OBJECTS_DIR := $(OUT)/neon.o.d
-OBJECTS := $(patsubst %.c,$(OBJECTS_DIR)/%.o,$(wildcard *.c */*.c))
+OBJECTS := $(patsubst %.c,$(OBJECTS_DIR)/%.o,$(wildcard *.c */*.c */*/*.c))
 
 # the server's headers are not ours to lint: -isystem keeps -Wextra to this directory
 CPPFLAGS += -D_GNU_SOURCE -iquote . -isystem $(shell $(PG_CONFIG) --includedir-server) -isystem $(shell $(PG_CONFIG) --includedir)

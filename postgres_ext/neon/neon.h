@@ -3,8 +3,8 @@
  *		A stateless compute on an unmodified Postgres.
  *
  * The files of this directory connect the parts to the server.  Each folder uses only those
- * after it: sessions, prefetch, cache, commit, privileges, patches, base.  Its header includes the next one's,
- * so a call in the other direction does not compile.
+ * after it: sessions, prefetch, cache, memory, commit, privileges, patches, base.  Its header includes the
+ * next one's, so a call in the other direction does not compile.
  */
 #ifndef NEON_H
 #define NEON_H

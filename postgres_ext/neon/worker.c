@@ -10,7 +10,7 @@
  * segments of pg_xact and makes the sparse files of relations that nobody has
  * opened, so that no statement has to.  Then it waits for the shutdown, to have
  * replication slots saved while there is WAL.  While it waits, it follows the archiver,
- * and compares pages with the pageserver's (cache/verify.c).
+ * and compares pages with the pageserver's (cache/checks/verify.c).
  */
 #include "neon.h"
 

@@ -2,7 +2,7 @@
  * A SQL function that gives damaged copies of a page to the compute's comparison.  That calls the server's masks, so it
  * can run only inside a server: see test_page_verification.py.  An error or a crash there would end the compute's worker.
  */
-#include "cache/page_mask.c"
+#include "cache/checks/page_mask.c"
 
 #include "common/pg_prng.h"
 

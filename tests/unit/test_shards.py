@@ -87,7 +87,7 @@ def test_every_pattern_names_a_file() -> None:
     [
         ("neon_services/pageserver/ingest/records.py", "suites|suites-evicting|history"),
         ("neon_services/wal/redo.py", "suites|suites-evicting|history"),
-        ("postgres_ext/neon/cache/evict.c", "suites|suites-evicting|history"),
+        ("postgres_ext/neon/cache/eviction/evict.c", "suites|suites-evicting|history"),
         ("neon_native/lane/loop.c", "suites|suites-evicting|history"),
         ("roles/mesh/tasks/main.yml", "story-.*"),
         ("neon_services/control_plane/console/static/app.js", "browser-quick"),

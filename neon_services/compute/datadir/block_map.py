@@ -70,7 +70,7 @@ class CacheState:
     evicted_pages: int
     sent_bytes: int = 0  #: to clients
     verified_pages: int = 0
-    difference: str = ""  #: the page that differs on the pageserver: see postgres_ext/neon/cache/verify.c
+    difference: str = ""  #: the page that differs on the pageserver: see postgres_ext/neon/cache/checks/verify.c
     round_trips: int = 0
     hits: int = 0
     misses: int = 0

@@ -1,4 +1,4 @@
-"""The list by which a compute that starts with an empty cache prewarms it (``postgres_ext/neon/cache/prewarm.c``).
+"""The list by which a compute that starts with an empty cache prewarms it (``postgres_ext/neon/cache/warming/prewarm.c``).
 
 It names the chunks that the last compute had most of, as runs of blocks. Each clean stop puts it into the WAL.
 """

@@ -92,7 +92,7 @@ typedef struct NeonShared
 	pg_atomic_uint32 awaits_replay; /* the worker does, so nothing that replay needs may wait for the worker */
 	pg_atomic_uint64 ticks;		/* see neon_clock() */
 	pg_atomic_uint64 room_blocks;	/* a smaller cache takes every fetched page */
-	pg_atomic_uint32 victim;	/* see cache/admission.c */
+	pg_atomic_uint32 victim;	/* see cache/reading/admission.c */
 	pg_atomic_uint32 prewarmed_database;	/* the last one whose catalogs a backend has fetched */
 	pg_atomic_uint32 drains;	/* backends leave at their next idle moment */
 	Latch	   *cache_latch;	/* of the worker, while it runs */

@@ -22,6 +22,8 @@
 #include "port/pg_crc32c.h"
 #include "storage/fd.h"
 
+NeonChunk  *neon_chunks = NULL;
+
 NeonMapHeader *neon_map = NULL;
 NeonMapEntry *neon_entries = NULL;
 

@@ -7,6 +7,9 @@
  * pageserver as of one LSN, the horizon.  That is the base LSN, at which the server
  * started, until blocks that were written since are evicted (evict.c).
  *
+ * The files of this folder are the shared state, which the subfolders use, and three entry
+ * points, which use the subfolders: hydrate.c, aio.c and cache_worker.c.
+ *
  * Invariant: no block is ever used from a local file unless the map said that it was
  * present throughout the read, and the map never says so before the file holds it.
  */
@@ -15,7 +18,7 @@
 
 #include "cache/block_map.h"
 #include "cache/transient.h"
-#include "commit/commit.h"
+#include "memory/memory.h"
 
 /* ---- write_behind.c: bulk writes leave few dirty pages */
 extern void neon_write_behind(int fd, off_t offset, size_t size);
@@ -32,11 +35,20 @@ typedef enum NeonWrapper
 	NEON_WRITE, NEON_NBLOCKS, NEON_TRUNCATE, NEON_ZEROEXTEND, NEON_STARTREAD, NEON_WRAPPERS
 } NeonWrapper;
 
-extern uint32 neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, uint32 stamp);
 extern uint64 neon_wrapper_calls[NEON_WRAPPERS];	/* of this process */
 
 extern const NeonOverride neon_overrides[];
 extern const int neon_overrides_count;
+
+/* ---- install.c: fetched pages go into the local file */
+extern uint32 neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, uint32 stamp);
+
+/* How many of so many blocks are in the chunk of the first. */
+static inline int
+neon_in_chunk(BlockNumber block, int count)
+{
+	return Min(count, (int) (NEON_CHUNK_BLOCKS - block % NEON_CHUNK_BLOCKS));
+}
 
 /* ---- aio.c: reads that the server starts as asynchronous I/O */
 #if NEON_AIO
@@ -44,8 +56,16 @@ extern void neon_set_up_aio(void);
 extern void neon_finish_read(PgAioHandle *handle, SMgrRelation reln, ForkNumber fork, BlockNumber block, BlockNumber nblocks);
 #endif
 
-/* ---- cache.c, evict.c, horizon.c, map_growth.c: the cache is bounded */
+/* ---- room.c, cache_worker.c, evict.c, horizon.c, map_growth.c: the cache is bounded */
+#define NEON_FUTILE_ROUND_MS	10000	/* the pause after nothing could be evicted */
+
+extern bool neon_is_cache_worker;
 extern void neon_bound_cache(void);
+extern void neon_limit_file_writes(void);
+extern bool neon_eviction_is_due(void);
+extern int64 neon_eviction_goal(void);
+extern bool neon_disk_is_at_floor(void);
+extern void neon_publish_room(void);
 extern bool neon_cache_is_short(void);
 extern bool neon_may_write_wal(void);
 extern void neon_need_room(SMgrRelation reln, int blocks, bool may_fail);
@@ -66,12 +86,12 @@ typedef struct NeonCandidate
 } NeonCandidate;
 
 extern NeonCandidate *neon_list_chunks(size_t *count);
+extern void neon_refresh_victim(void);
 
 /* ---- admission.c: which fetched pages are worth a write */
 extern void neon_set_up_admission(void);
 extern bool neon_admit(const NeonMapEntry *entry, BlockNumber block);
 extern void neon_choose_victim(const NeonCandidate *chunks, size_t count);
-extern void neon_refresh_victim(void);
 
 static inline bool
 neon_cache_has_room(void)
@@ -153,7 +173,7 @@ extern void neon_abandon_prefetches(void);
 extern void neon_fetch_xact_on_demand(void);
 extern bool neon_fetch_all_xact(void);
 
-/* ---- pagestream.c: one connection to the pageserver */
+/* ---- pagestream.c: one connection to the pageserver.  Others than ring.c call neon_abandon_prefetches() before a request. */
 #define NEON_XACT_BYTES		(32 * BLCKSZ)	/* a full segment of pg_xact */
 #define NEON_XACT_REQUEST	PG_UINT64_MAX	/* the number of every request for one */
 /* The protocol has no error codes.  An error begins so when the page's history is wrong: see page_service/requests.py. */
@@ -200,15 +220,5 @@ extern void neon_guard_check(void);
 /* ---- sizes.c: functions that look at files find them */
 extern uint64 neon_make_files(Oid database);
 extern void neon_show_unmade_files(void);
-
-/* ---- backlog.c: output for a client that does not read */
-extern ssize_t neon_send_behind_backlog(const void *data, size_t size, int flags, bool (*must_not_wait) (void));
-extern void neon_send_backlog(void);
-
-/* ---- memory.c: the largest query gives way near the memory limit */
-extern void neon_guard_memory(void);
-extern void neon_check_memory(void);
-extern void neon_stop_victim(void);
-extern void neon_explain_unlogged_error(const char **message, size_t *length);
 
 #endif							/* NEON_CACHE_H */

@@ -22,6 +22,7 @@ typedef struct Run
 } Run;
 
 uint64		neon_misses = 0;
+uint64		neon_wrapper_calls[NEON_WRAPPERS];
 
 static uint64 (*sessions)[PG_CACHE_LINE_SIZE / sizeof(uint64)];
 static Run	runs[RUNS];

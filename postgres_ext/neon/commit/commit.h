@@ -7,7 +7,7 @@
 
 #include "privileges/privileges.h"
 
-/* ---- quorum.c, decoding.c: no reader gets WAL that no quorum has */
+/* ---- quorum.c, walsenders.c, decoding.c: no reader gets WAL that no quorum has */
 extern void neon_guard_replication(void);
 extern bool neon_is_walproposer(void);
 extern bool neon_is_committed(XLogRecPtr lsn);

@@ -1,12 +1,12 @@
 /*
  * quorum.c
- *		No reader gets WAL that no quorum of safekeepers has.
+ *		Up to where a quorum of safekeepers has the WAL, and the wait for that.
  *
  * Only the walproposer gets WAL as soon as it is in the local file, which is
  * disposable, and only what it reports counts as the quorum's.  It is known by
  * the system user at the other end of its Unix socket, which no client can
  * choose; its application_name, which everybody can, is not enough.  What other
- * walsenders send waits here (physical) or in decoding.c (logical).
+ * walsenders send waits in walsenders.c (physical) or in decoding.c (logical).
  */
 #include "commit/commit.h"
 
@@ -15,19 +15,12 @@
 
 #include "libpq/libpq.h"
 #include "miscadmin.h"
-#include "port/pg_bswap.h"
-#include "replication/slot.h"
 #include "replication/syncrep.h"
 #include "replication/walsender.h"
 #include "replication/walsender_private.h"
 
 #define WALPROPOSER			"walproposer"	/* its application_name */
-#define XLOGDATA_HEADER		25	/* 'w', start of the WAL, end of all WAL, time */
 #define POLL_MS_MAX			50
-
-static ClientAuthentication_hook_type previous_client_authentication = NULL;
-static const PQcommMethods *socket_methods;
-static PQcommMethods waiting_methods;
 
 static XLogRecPtr
 quorum_lsn(void)
@@ -82,73 +75,15 @@ neon_wait_for_quorum(XLogRecPtr lsn)
 	return reached;
 }
 
-static void
-put_message_when_committed(char type, const char *message, size_t length)
-{
-	bool		is_logical = MyReplicationSlot != NULL && SlotIsLogical(MyReplicationSlot);
-
-	if (type == 'd' && length > XLOGDATA_HEADER && message[0] == 'w')
-	{
-		uint64		start;
-
-		memcpy(&start, message + 1, sizeof(start));
-		if (!is_logical)
-			neon_wait_for_quorum(pg_ntoh64(start) + length - XLOGDATA_HEADER);
-		else if (!neon_decoding_guarded())
-			ereport(FATAL, (errmsg("logical decoding has bypassed library \"neon\"")));
-	}
-	socket_methods->putmessage_noblock(type, message, length);
-}
-
-/* the answer to a command that made or dropped a slot */
-static int
-put_message_after_slots(char type, const char *message, size_t length)
-{
-	neon_check_replication_message(type);
-	neon_wait_for_slots();
-	return socket_methods->putmessage(type, message, length);
-}
-
-static bool
-is_walproposer(const Port *port)
-{
-	struct ucred peer;
-	socklen_t	size = sizeof(peer);
-
-	return !am_db_walsender && port->raddr.addr.ss_family == AF_UNIX &&
-		getsockopt(port->sock, SOL_SOCKET, SO_PEERCRED, &peer, &size) == 0 && peer.uid == geteuid() &&
-		port->application_name != NULL && strcmp(port->application_name, WALPROPOSER) == 0;
-}
-
 /* Whether this process sends WAL to the walproposer. */
 bool
 neon_is_walproposer(void)
 {
-	return am_walsender && is_walproposer(MyProcPort);
-}
+	const Port *port = MyProcPort;
+	struct ucred peer;
+	socklen_t	size = sizeof(peer);
 
-static void
-neon_client_authentication(Port *port, int status)
-{
-	if (previous_client_authentication)
-		previous_client_authentication(port, status);
-	if (!am_walsender || status != STATUS_OK)
-		return;
-	neon_check_walsender(port->user_name);
-	if (is_walproposer(port))
-		return;
-	/* in this process no application_name makes a synchronous standby */
-	SyncRepConfig = NULL;
-	socket_methods = PqCommMethods;
-	waiting_methods = *socket_methods;
-	waiting_methods.putmessage = put_message_after_slots;
-	waiting_methods.putmessage_noblock = put_message_when_committed;
-	PqCommMethods = &waiting_methods;
-}
-
-void
-neon_guard_replication(void)
-{
-	previous_client_authentication = ClientAuthentication_hook;
-	ClientAuthentication_hook = neon_client_authentication;
+	return am_walsender && !am_db_walsender && port->raddr.addr.ss_family == AF_UNIX &&
+		getsockopt(port->sock, SOL_SOCKET, SO_PEERCRED, &peer, &size) == 0 && peer.uid == geteuid() &&
+		port->application_name != NULL && strcmp(port->application_name, WALPROPOSER) == 0;
 }

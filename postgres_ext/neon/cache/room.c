@@ -1,11 +1,11 @@
 /*
- * cache.c
- *		The size of the local cache: the worker that keeps it in bounds, and writers that wait for it.
+ * room.c
+ *		How large the local cache may be, and the wait of writers when it is full.
  *
  * Two things bound the cache: neon.cache_limit, and the free space of the disk, which
- * WAL, temporary files and other computes share.  The worker evicts before either is
- * reached.  When one is, writers wait for it, and get an ERROR if nothing can be evicted.
- * That leaves room for WAL, whose failure would be a PANIC.
+ * WAL, temporary files and other computes share.  The worker (cache_worker.c) evicts
+ * before either is reached.  When one is, writers wait for it, and get an ERROR if
+ * nothing can be evicted.  That leaves room for WAL, whose failure would be a PANIC.
  */
 #include "cache/cache.h"
 
@@ -15,14 +15,9 @@
 #include "access/xact.h"
 #include "access/xlog.h"
 #include "miscadmin.h"
-#include "postmaster/bgwriter.h"
 #include "postmaster/interrupt.h"
 #include "replication/walsender.h"
-#include "storage/ipc.h"
 #include "storage/pmsignal.h"
-#include "tcop/tcopprot.h"
-#include "utils/guc.h"
-#include "utils/memutils.h"
 #include "utils/timestamp.h"
 #include "utils/wait_event.h"
 
@@ -30,15 +25,10 @@
 #define KEPT_BLOCKS_MIN		(8 * BLOCKS_PER_MB) /* however short the disk is */
 #define SMALL_WRITE_BLOCKS	(2 * BLOCKS_PER_MB) /* a transaction that drops a table must still work in a full cache */
 #define DISK_LOOK_BLOCKS	64
-#define ROUND_MS			1000
-#define FUTILE_ROUND_MS		10000
-#define FUTILE_PAUSE_MS		250
 #define FUTILE_PASSES_MAX	12	/* time for a checkpoint to remove WAL, and for short transactions to end */
 #define POLL_MS				5
 
-NeonChunk  *neon_chunks = NULL;
-
-static bool is_cache_worker = false;
+bool		neon_is_cache_worker = false;
 
 /* In blocks. */
 typedef struct Disk
@@ -84,16 +74,27 @@ size_for(int limit_percent, int reserve_percent)
 	return Min(of_limit(limit_percent), Max(neon_cached_blocks() + disk.free - disk.reserve * reserve_percent / 100, KEPT_BLOCKS_MIN));
 }
 
-static bool
-is_due(void)
+/* Whether the worker must evict. */
+bool
+neon_eviction_is_due(void)
 {
 	return neon_cached_blocks() > size_for(90, 110);
 }
 
-static int64
-goal(void)
+/* How many blocks eviction leaves. */
+int64
+neon_eviction_goal(void)
 {
 	return size_for(80, 130);
+}
+
+/* Whether so little of the disk is free that writers wait. */
+bool
+neon_disk_is_at_floor(void)
+{
+	Disk		disk = look_at_disk();
+
+	return disk.free < disk.floor;
 }
 
 /* False when it does not run, as during a shutdown. */
@@ -145,7 +146,7 @@ wait_for_room(int blocks, bool counts)
 	uint64		futile;
 
 	/* the worker waits for the walsender of the walproposer, whose login may have to write a buffer */
-	if (CritSectionCount > 0 || is_cache_worker || !IsUnderPostmaster || (am_walsender && !am_db_walsender))
+	if (CritSectionCount > 0 || neon_is_cache_worker || !IsUnderPostmaster || (am_walsender && !am_db_walsender))
 		return true;
 	if (transaction != GetCurrentTransactionStartTimestamp())
 		transaction = GetCurrentTransactionStartTimestamp(), added = 0;
@@ -153,7 +154,7 @@ wait_for_room(int blocks, bool counts)
 	if ((unchecked += blocks) < DISK_LOOK_BLOCKS && neon_cached_blocks() < of_limit(100))
 		return true;
 	unchecked = 0;
-	if (is_due())
+	if (neon_eviction_is_due())
 		wake_worker();
 	futile = pg_atomic_read_u64(&neon_shared->futile_passes);
 	/* The worker needs no lock that a writer may hold.  An interrupt cannot be served with one, so it ends the wait. */
@@ -181,7 +182,7 @@ neon_need_room(SMgrRelation reln, int blocks, bool may_fail)
 {
 	static TimestampTz gave_up = 0;
 
-	if (!may_fail && gave_up != 0 && !TimestampDifferenceExceeds(gave_up, GetCurrentTimestamp(), FUTILE_ROUND_MS))
+	if (!may_fail && gave_up != 0 && !TimestampDifferenceExceeds(gave_up, GetCurrentTimestamp(), NEON_FUTILE_ROUND_MS))
 		return;
 	if (wait_for_room(blocks, !NeonIsTemp(NeonRelFileOf(reln))))
 		return;
@@ -216,100 +217,15 @@ neon_pwrite(int fd, const void *buffer, size_t size, off_t offset)
 }
 
 /* A little below the goal, which eviction overshoots by up to a chunk. */
-static void
-publish_room(void)
+void
+neon_publish_room(void)
 {
-	pg_atomic_write_u64(&neon_shared->room_blocks, Max(goal() - NEON_CHUNK_BLOCKS, 0));
+	pg_atomic_write_u64(&neon_shared->room_blocks, Max(neon_eviction_goal() - NEON_CHUNK_BLOCKS, 0));
 	pg_atomic_write_u64(&neon_map->counters[NEON_CAPACITY_BLOCKS], size_for(90, 110));
 }
 
-/* How long to wait before the next one. */
-static long
-pass(void)
-{
-	Disk		disk = look_at_disk();
-	bool		is_listing;
-
-	neon_next_round();
-	neon_tick(NEON_CLOCK_BLOCKS);
-	publish_room();
-	neon_age_working_set();
-	is_listing = neon_log_hot_pages();
-	if (neon_advance_settled_round())
-		neon_expire_transient_files();
-	if (!is_due() && disk.free >= disk.floor)
-	{
-		neon_refresh_victim();
-		return neon_prewarm_some(goal()) || is_listing ? 0 : ROUND_MS;
-	}
-	if (neon_evict(goal) > 0 || (!is_due() && look_at_disk().free >= disk.floor))
-		return 0;
-	if (disk.free < disk.floor && neon_may_write_wal())
-		RequestCheckpoint(CHECKPOINT_IMMEDIATE);
-	pg_atomic_fetch_add_u64(&neon_shared->futile_passes, 1);
-	neon_sleep(FUTILE_PAUSE_MS, NEON_WAIT_CACHE_ROOM);	/* waiting writers would end a wait on the latch */
-	return FUTILE_ROUND_MS;
-}
-
-static void
-forget_latch(int code, Datum arg)
-{
-	__atomic_store_n(&neon_shared->cache_latch, NULL, __ATOMIC_RELEASE);
-	pg_atomic_write_u32(&neon_shared->awaits_replay, 0);
-}
-
 void
-neon_cache_worker_main(Datum arg)
+neon_limit_file_writes(void)
 {
-	MemoryContext context = AllocSetContextCreate(TopMemoryContext, "neon cache", ALLOCSET_DEFAULT_SIZES);
-	long		pause_ms = ROUND_MS;
-	TimestampTz started = GetCurrentTimestamp();
-
-	is_cache_worker = true;
-	pqsignal(SIGTERM, die);
-	pqsignal(SIGHUP, SignalHandlerForConfigReload);
-	BackgroundWorkerUnblockSignals();
-	on_shmem_exit(forget_latch, 0);
-	__atomic_store_n(&neon_shared->cache_latch, MyLatch, __ATOMIC_RELEASE);
-	MemoryContextSwitchTo(context);
-	publish_room();
-	for (bool measured = false;;)
-	{
-		neon_wait_on_latch(pause_ms, NEON_WAIT_CACHE_WORKER_MAIN);
-		CHECK_FOR_INTERRUPTS();
-		if (ConfigReloadPending)
-		{
-			ConfigReloadPending = false;
-			ProcessConfigFile(PGC_SIGHUP);
-		}
-		/* not during the start: it looks at every file, and compute_ctl has counted the blocks of most */
-		if (!measured && TimestampDifferenceExceeds(started, GetCurrentTimestamp(), ROUND_MS))
-		{
-			neon_measure_cache();
-			measured = true;
-		}
-		neon_check_memory();
-		pause_ms = pass();
-		MemoryContextReset(context);
-	}
-}
-
-void
-neon_bound_cache(void)
-{
-	BackgroundWorker worker = {0};
-
-	neon_chunks = neon_map_shared(NEON_CHUNK_SLOTS * sizeof(NeonChunk));
-	neon_reset_transient_files();
-	neon_set_up_admission();
-	neon_set_up_statistics();
-	neon_replay_hot_pages();
 	neon_replace_import(pwrite, neon_pwrite, "pwrite");
-	strlcpy(worker.bgw_name, "neon cache", BGW_MAXLEN);
-	strlcpy(worker.bgw_type, "neon cache", BGW_MAXLEN);
-	neon_set_worker_function(&worker, "neon_cache_worker_main");
-	worker.bgw_flags = BGWORKER_SHMEM_ACCESS;
-	worker.bgw_start_time = BgWorkerStart_PostmasterStart;
-	worker.bgw_restart_time = 1;
-	RegisterBackgroundWorker(&worker);
 }

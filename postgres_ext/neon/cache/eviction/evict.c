@@ -29,7 +29,9 @@
 #include "miscadmin.h"
 #include "storage/bufpage.h"
 #include "storage/fd.h"
+#include "utils/timestamp.h"
 
+#define REST_FACTOR		50		/* the search for a victim takes at most this part of the time */
 #define CHUNK_BYTES		((off_t) NEON_CHUNK_BLOCKS * BLCKSZ)
 
 typedef NeonCandidate Candidate;
@@ -328,6 +330,25 @@ neon_list_chunks(size_t *count)
 	qsort(found.items, found.count, sizeof(Candidate), compare_use);
 	*count = found.count;
 	return found.items;
+}
+
+/* In the worker, while nothing is evicted: the victim may have been read since. */
+void
+neon_refresh_victim(void)
+{
+	static TimestampTz due = 0;
+	static uint64 seen_misses = 0;
+	TimestampTz started = GetCurrentTimestamp();
+	uint64		misses = pg_atomic_read_u64(&neon_map->counters[NEON_CACHE_MISSES]);
+	NeonCandidate *chunks;
+	size_t		count;
+
+	if (neon_cache_has_room() || misses == seen_misses || started < due)
+		return;
+	chunks = neon_list_chunks(&count);
+	neon_choose_victim(chunks, count);
+	seen_misses = misses;
+	due = started + REST_FACTOR * (GetCurrentTimestamp() - started);
 }
 
 /*

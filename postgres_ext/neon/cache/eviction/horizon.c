@@ -35,6 +35,7 @@ pageserver_confirms(XLogRecPtr lsn)
 	NeonRelFile any = {{GLOBALTABLESPACE_OID, InvalidOid, DatabaseRelationId}, NEON_NO_BACKEND};
 	NeonPageResponse response;
 
+	neon_abandon_prefetches();
 	return neon_pagestream_fetch_at(&any, MaxBlockNumber, lsn, lsn, CONFIRM_MS, &response) && response.error == NULL;
 }
 
@@ -81,6 +82,7 @@ neon_move_horizon(void)
 	for (bool complained = false;; complained = true)
 	{
 		lsn = RecoveryInProgress() ? replayed_end_of_wal() : received_end_of_wal();
+		neon_abandon_prefetches();
 		if (lsn <= neon_horizon() || neon_pagestream_lease(lsn))
 			break;
 		if (!complained)

@@ -9,12 +9,9 @@
  */
 #include "cache/cache.h"
 
-#include "utils/timestamp.h"
-
 #define GHOST_BITS		20
 #define RECENT_PART		4		/* of the cache's size, in misses */
 #define VICTIM_PART		10		/* of the cache is older than the victim: one pass of eviction */
-#define REST_FACTOR		50
 
 /* The last miss of a page. */
 typedef struct Ghost
@@ -58,23 +55,4 @@ neon_choose_victim(const NeonCandidate *chunks, size_t count)
 	while (count > 1 && (older -= chunks->present) > 0)
 		chunks++, count--;
 	pg_atomic_write_u32(&neon_shared->victim, count > 0 ? neon_chunk(&chunks->file, chunks->first) - neon_chunks : PG_UINT32_MAX);
-}
-
-/* In the worker, while nothing is evicted: the victim may have been read since. */
-void
-neon_refresh_victim(void)
-{
-	static TimestampTz due = 0;
-	static uint64 seen_misses = 0;
-	TimestampTz started = GetCurrentTimestamp();
-	uint64		misses = pg_atomic_read_u64(&neon_map->counters[NEON_CACHE_MISSES]);
-	NeonCandidate *chunks;
-	size_t		count;
-
-	if (neon_cache_has_room() || misses == seen_misses || started < due)
-		return;
-	chunks = neon_list_chunks(&count);
-	neon_choose_victim(chunks, count);
-	seen_misses = misses;
-	due = started + REST_FACTOR * (GetCurrentTimestamp() - started);
 }

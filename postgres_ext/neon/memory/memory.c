@@ -7,7 +7,7 @@
  * it grows.  The cache worker also checks in each round, for the memory of
  * libraries with their own allocators.
  */
-#include "cache/cache.h"
+#include "memory/memory.h"
 
 #include <dirent.h>
 #include <fcntl.h>

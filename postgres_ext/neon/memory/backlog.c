@@ -5,7 +5,7 @@
  * No cancel request interrupts a message, and the server sends an error before it frees the query's memory.  So a victim's
  * output waits here.  If it is too large for that, the send fails, which ends the session.
  */
-#include "cache/cache.h"
+#include "memory/memory.h"
 
 #include <sys/socket.h>
 

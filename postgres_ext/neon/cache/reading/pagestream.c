@@ -252,7 +252,6 @@ neon_pagestream_lease(XLogRecPtr lsn)
 	PGresult   *result;
 	bool		granted;
 
-	neon_abandon_prefetches();
 	snprintf(command, sizeof(command), "lease lsn %s %s %X/%X", neon_tenant_id, neon_timeline_id, LSN_FORMAT_ARGS(lsn));
 	if ((result = connect_for(command, PGRES_TUPLES_OK, "the pageserver refused a lease")) == NULL)
 		return false;
@@ -481,7 +480,6 @@ neon_pagestream_fetch_at(const NeonRelFile *file, BlockNumber block, XLogRecPtr 
 	TimestampTz deadline = TimestampTzPlusMilliseconds(GetCurrentTimestamp(), timeout_ms);
 	NeonReceived what = NEON_RECEIVED_BROKEN;
 
-	neon_abandon_prefetches();
 	if ((streaming || neon_pagestream_connect()) && request_page(0, &fork, block, lsn, changed_lsn) && neon_pagestream_flush())
 		while ((what = neon_pagestream_receive(response)) == NEON_RECEIVED_NOTHING && !ShutdownRequestPending &&
 			   GetCurrentTimestamp() < deadline)

@@ -191,6 +191,7 @@ step(TimestampTz now)
 	if (sample.lsn == 0 || sample.lsn > received_lsn() || !neon_is_committed(sample.lsn))
 		return neon_verify_interval;
 	/* readers report a pageserver that gives no answer */
+	neon_abandon_prefetches();
 	if (neon_pagestream_fetch_at(&sample.file, sample.block, sample.lsn, PageGetLSN(sample.page.data), ANSWER_TIMEOUT_MS, &response))
 		compare(&response);
 	sample.lsn = 0;
