@@ -348,7 +348,7 @@ def _pad_slrus(path: Path, start: FirstCheckpoint) -> None:
 
 
 def _place_lazy_segments(directory: Path, numbers: bytes) -> None:
-    """Placeholders that the library replaces (postgres_ext/neon/cache/reading/xact_status.c). Links are faster to make than files."""
+    """Placeholders that the library replaces (cache/reading/xact_status.c). Links are faster to make than files."""
     if len(numbers) % 4:
         raise ProtocolViolation(f"{LAZY_XACT} in the basebackup has {len(numbers)} bytes, not a multiple of 4")
     names = [f"{directory}/{number:04X}" for number in np.frombuffer(numbers, "<u4").tolist()]

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 import msgspec
 import psycopg
+from psycopg import sql
 
 from neon_services.compute.jobs.job_node import JobNode
 from neon_services.compute.node.node import ComputeOptions
@@ -181,4 +182,4 @@ async def tables_of(session: Session) -> list[Table]:
 
 
 def quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+    return sql.Identifier(name).as_string()
