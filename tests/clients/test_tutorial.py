@@ -27,3 +27,7 @@ def test_each_command_prints_what_the_manual_shows(local, tmp_path):
     transcript("use/endpoints.md", shell, pasted)
     transcript("use/roles.md", shell, pasted)
     transcript("use/quotas.md", shell, pasted)
+    transcript("use/kept-sessions.md", shell, pasted)
+    transcript("use/restarts.md", shell, pasted)
+    transcript("use/extensions.md", shell, pasted)
+    transcript("use/collations.md", shell, pasted)
