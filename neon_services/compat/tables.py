@@ -29,6 +29,7 @@ NAMES: dict[str, dict[str, str]] = {
     ".compute.proposer_child": {_COMPUTE: "default_command"},
     ".compute.walproposer": {".compat.lazy_member": "LAZY_MARGIN_S PAGESERVER_READS_S"},
     ".compute.walproposer_main": {".walproposer.main": "DEFAULT_STOP_TIMEOUT_S emit log main propose synchronise"},
+    ".proxy.https.sql_http": {".compat.adapters.proxy": "read_login"},
     ".proxy.relay": {".compat.python_relay": "relay"},
     ".consensus.acceptor": {_SAFEKEEPER: "Acceptor.feedback_response"},
     ".control_plane.api.account": {
@@ -57,11 +58,13 @@ NAMES: dict[str, dict[str, str]] = {
     ".pageserver.layers.in_memory": {_PAGE_READS: "InMemoryLayer.may_have", _PAGESERVER: "InMemoryLayer.slice_at"},
     ".pageserver.layers.layer": {_PAGE_READS: "Layer.copy Layer.file_now"},
     ".pageserver.layers.layer_map": {_PAGE_READS: "LayerView.collect LayerView.next_layer"},
+    ".pageserver.layers.merge": {_PAGESERVER: "find_long_histories"},
     ".pageserver.layers.reader": {
         _PAGE_READS: "RowRange LayerFile.copy LayerFile.copy_now LayerFile.places_now LayerFile.rows_now LayerFile.value_now"
     },
     ".pageserver.layers.remote_layout": {_CONSTANTS: "TEMP_DOWNLOAD_SUFFIX"},
     ".pageserver.layers.rows": {_PAGESERVER: "Rows.__iter__"},
+    ".pageserver.maintenance.scheduler": {_CONSTANTS: "STEPS_AT_ONCE"},
     ".pageserver.native_records": {
         _CONSTANTS: "AUX_FILE CLEAR_VISIBILITY_MAP_FLAGS TRUNCATE_VISIBILITY_MAP",
         _INGEST: "apply_to_clog",
@@ -145,6 +148,7 @@ RENAMED = {
     ".consensus.migration": "Migration.spread=_announce",
     ".ground.disk": "Disk.start_writing=start_writeback",
     ".lanes.event_loop": "Lane.attend=follow_up Lane.settle=collect Lane.shut=revoke",
+    ".pageserver.ingest_blocks": "BlockRefs.ours=rows",
     ".pageserver.layers.layer": "Layer.generation=owner.generation Layer.shard=owner.shard",
     ".pageserver.timeline.timeline": "Timeline.housekeeping=freeze_if_due Timeline.new_layer=layer_map.written"
     " Timeline.latest_gc_cutoff_lsn=retention.cutoff_lsn Timeline.remote_consistent_lsn=uploads.remote_consistent_lsn"
@@ -204,6 +208,7 @@ CALLS: dict[str, dict[str, tuple[str, OldCallTest | None]]] = {
         "change_databases": ("compute:change_databases", None),
         "delete_roles": ("compute:delete_roles", None),
     },
+    ".compute.copying.rows": {"Rows.copy": ("compute:copy_rows", None)},
     ".compute.copying.schema": {"Restore.__init__": ("compute:restore", _if(4, lambda value: hasattr(value, "execute")))},
     ".compute.datadir": {"DataDirectory.__init__": ("compute:data_directory", None)},
     ".compute.first_checkpoint": {"FirstCheckpoint.__init__": ("compute:first_checkpoint", None)},
@@ -229,6 +234,11 @@ CALLS: dict[str, dict[str, tuple[str, OldCallTest | None]]] = {
     ".pageserver.index_part": {"IndexPart.__init__": ("pageserver:index_part", _if_a(10, dict))},
     ".pageserver.ingest.checkpoint_state": {"CheckpointState.saw_multixact": ("ingest:saw_multixact", None)},
     ".pageserver.ingest.clog": {"ClogTip.prefetch": ("ingest:prefetch", _if(1, lambda value: not hasattr(value, "dtype")))},
+    ".pageserver.ingest_blocks": {
+        "BlockRefs.__init__": ("ingest:block_refs", None),
+        "group_refs": ("ingest:group_refs", None),
+        "put_blocks": ("ingest:put_blocks", None),
+    },
     ".pageserver.ingest_records": {"relations_needed": ("ingest:relations_needed", None)},
     ".pageserver.layers.delta": {"write_level0": ("pageserver:write_level0", _if_a(2, int))},
     ".pageserver.layers.format": {

@@ -228,6 +228,11 @@ async def ingest(_):
     await tip.load()
     await tip.clog.prefetch([1])
     yield list(tip.clog._pages)
+    refs = np.array(
+        [(1663, 5, 78, 0), (1663, 5, 77, 1), (1663, 5, 78, 0)], {"names": tag._fields, "formats": ["u4"] * 3 + ["u1"]}
+    )
+    grouped = old("pageserver.ingest_blocks").group_refs(tip, refs)
+    yield grouped.tags, grouped.group.tolist(), grouped.ours.tolist()
 
     def record(rmid, info, main):
         return old("wal.raw_record").Record(lsn, 9, rmid, info, main, bytes(32), 15)

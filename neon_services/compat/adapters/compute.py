@@ -140,6 +140,10 @@ async def delete_roles(
         await execute(session, "DROP ROLE {}", name)
 
 
+def copy_rows(current: Current, self: Any, database: str, loader: Session) -> Any:
+    return current(self, database, loader, {})
+
+
 def restore(current: Current, self: Any, schema: object, target: object, admin: Session, loader: Session) -> None:
     """Today's class opens and closes the temporary role's sessions itself. ``hand_over`` closed the caller's, too."""
     current(self, schema, target, admin, contextlib.AsyncExitStack())

@@ -40,6 +40,9 @@ MASK_SIZE = 8 + 8192
 XLOG_CHECKPOINT_ONLINE = 0x10
 XLP_BKP_REMOVABLE = 0x0004
 
+# pageserver.maintenance
+STEPS_AT_ONCE = 2
+
 # simulation
 JUDGED_FROM = 200
 REQUIRED = {"elections": 1.0, "unruly_commits": 0.95, "real": 0.35, "truncations": 0.7, "short_ways": 0.3, "crashes": 0.75}

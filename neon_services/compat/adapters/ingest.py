@@ -10,6 +10,7 @@ import numpy as np
 from neon_services.compat.adapters.arguments import Current
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.ingest import database, records
+from neon_services.pageserver.ingest.blocks import BlockRefs, _page_rows
 from neon_services.pageserver.ingest.xact import end_transaction, follow_prepare
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.timeline import slru
@@ -88,6 +89,22 @@ def prefetch(current: Current, self: object, numbers: Iterable[int]) -> Any:
 def import_data_directory(current: Current, timeline: Timeline, data: Path, lsn: Lsn, control: bytes, checkpoint: bytes) -> Any:
     at_lsn = replace(ControlFile.parse(control), checkpoint_lsn=lsn, checkpoint=CheckPoint.parse(checkpoint))
     return current(timeline, data, at_lsn, lsn)
+
+
+def block_refs(current: Current, self: Any, tags: Any, numbers: Any, group: Any, ours: Any) -> None:
+    """The released field ``ours`` takes the place of ``rows``, which ``put_blocks`` below computes again."""
+    current(self, tags, numbers, group, ours)
+
+
+def group_refs(current: Current, tip: Any, refs: np.ndarray) -> Any:
+    forks, group = np.unique(refs[["spc", "db", "rel", "fork"]], return_inverse=True)
+    tags = [RelTag(*fork) for fork in forks.tolist()]
+    ours: Any = np.array([tip.is_ours(tag.spc) for tag in tags], bool)
+    return BlockRefs(tags, {tag: number for number, tag in enumerate(tags)}, group, ours)
+
+
+def put_blocks(current: Current, tip: Any, batch: Any, blocks: Any, first: int, last: int) -> None:
+    current(tip, batch, replace(blocks, rows=_page_rows(batch)), blocks.rows, first, last)
 
 
 class TipState:

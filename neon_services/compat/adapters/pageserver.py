@@ -22,6 +22,7 @@ from neon_services.pageserver.compaction.image_creation import create_image_laye
 from neon_services.pageserver.layers import remote_layout
 from neon_services.pageserver.layers.layer import Layer
 from neon_services.pageserver.layers.lru_cache import LruCache
+from neon_services.pageserver.layers.merge import Merge, all_long_histories, worth_an_image
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
@@ -294,3 +295,8 @@ class Rows:
 class ManagementApi:
     async def checkpoint(self: Any, request: web.Request) -> web.Response:
         return await HistoryApi(self._tenant, self._timeline).checkpoint(request)
+
+
+def find_long_histories(merge: Merge) -> Any:
+    """The last rows of the keys that should get an image in the new layers."""
+    return worth_an_image(all_long_histories(merge))

@@ -19,7 +19,6 @@ from aiohttp import web
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.pgwire import ServerError
 from neon_services.proxy import refusals
-from neon_services.proxy.computes import Computes
 from neon_services.proxy.https.large_bodies import SMALL_BYTES, LargeBodies, NoTurn, Turn, structure_bytes
 from neon_services.proxy.https.sql_answers import describe as describe
 from neon_services.proxy.https.sql_answers import encode_answer
@@ -27,7 +26,7 @@ from neon_services.proxy.https.sql_pool import MAX_IDLE_PER_ENDPOINT, Login, Sql
 from neon_services.proxy.https.sql_session import AnswerTooLarge, NotBegun, Result, SqlSession, StatementFailed
 from neon_services.proxy.https.sql_values import to_text
 from neon_services.proxy.metrics import FAILURES
-from neon_services.proxy.naming import endpoint_of_host, read_options
+from neon_services.proxy.naming import Options, Target, endpoint_of_host, read_options
 from neon_services.proxy.refusals import SQLSTATE_OF_CODE, Refusal
 
 log = logging.getLogger(__name__)
@@ -84,26 +83,29 @@ class BadRequest(NeonError):
     """The request makes no sense. The text is for the client."""
 
 
-async def read_login(connection_string: str | None, zone: str, computes: Computes) -> Login:
-    """What the connection string says. Raises BadRequest or Refusal."""
+def read_url(connection_string: str | None) -> tuple[urllib.parse.SplitResult, Options]:
+    """Raises BadRequest."""
     if not connection_string:
         raise BadRequest(f"missing header {_CONNECTION}")
     try:
         url = urllib.parse.urlsplit(connection_string)
-        host, query = url.hostname, dict(urllib.parse.parse_qsl(url.query))
+        query = dict(urllib.parse.parse_qsl(url.query))
     except ValueError:
         raise BadRequest("invalid connection string") from None
     if url.scheme not in ("postgresql", "postgres") or not url.username:
         raise BadRequest("invalid connection string: expected postgresql://ROLE:PASSWORD@ENDPOINT.ZONE/DATABASE")
     if not url.password:
         raise BadRequest("missing password in the connection string")
-    options = read_options(query.get("options", "").encode("utf-8", "replace"))
-    target = await computes.find(endpoint_of_host(host, zone), options)
+    return url, read_options(query.get("options", "").encode("utf-8", "replace"))
+
+
+def login_at(target: Target | None, url: urllib.parse.SplitResult, options: Options) -> Login:
+    """Raises BadRequest or Refusal."""
     if target is None:
         raise refusals.no_endpoint()
-    user = urllib.parse.unquote(url.username)
+    user = urllib.parse.unquote(url.username or "")
     database = urllib.parse.unquote(url.path[1:]) or user
-    password = urllib.parse.unquote(url.password)
+    password = urllib.parse.unquote(url.password or "")
     if "\0" in user + database + password:
         raise BadRequest("invalid connection string: it has a NUL in it")
     return Login(target, user, database, password, options.for_postgres.decode("utf-8", "replace"))
@@ -191,7 +193,8 @@ class SqlOverHttp:
         headers = request.headers
         if "Authorization" in headers:
             raise BadRequest("JSON web tokens are not accepted here: put role and password into the connection string")
-        login = await read_login(headers.get(_CONNECTION), self._zone, self._pool.computes)
+        url, options = read_url(headers.get(_CONNECTION))
+        login = login_at(await self._pool.computes.find(endpoint_of_host(url.hostname, self._zone), options), url, options)
         if headers.get("Neon-Pool-Opt-In") == "false":
             login = replace(login, keep=False)
         if request.content_length is None or request.content_length > _UNPROVEN_BYTES:
