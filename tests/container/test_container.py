@@ -54,7 +54,7 @@ def nothing_left():
 @pytest.fixture
 def shell(tmp_path):
     made = Shell(tmp_path, HOME=str(tmp_path), DO_NOT_TRACK="1", PYTHONPATH=str(INSTALLED / "containers"))
-    made.install("docker", "podman")
+    made.install("docker", "podman", "--log-level=fatal")  # it complains that no systemd schedules the health check
     install_neonctl(made)
     for page in (PAGE, "guides/pytest.md"):
         for name, text in example_files(page).items():
@@ -141,6 +141,7 @@ def test_the_service_of_the_workflow(shell, tmp_path):
 def test_testcontainers(shell, tmp_path):
     engine = tmp_path / "engine"
     shell.environment |= {"DOCKER_HOST": f"unix://{engine}", "TESTCONTAINERS_RYUK_DISABLED": "true"}
+    shell.environment |= {"TESTCONTAINERS_CONNECTION_MODE": "docker_host", "TC_HOST": "localhost"}  # there is no default route
     with shell.background(f"podman system service --time=0 unix://{engine}"):
         wait_until(engine.exists, "podman's API")
         assert "1 passed" in shell.run("pytest -q --noconftest test_with_container.py")
