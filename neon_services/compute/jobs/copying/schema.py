@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import psycopg
 from psycopg import sql
 
-from neon_services.compute.jobs.copying.archive import Entry, read_entries
+from neon_services.compute.jobs.copying.archive import PLAIN_OWNED, ROUTINES, Entry, read_entries
 from neon_services.compute.jobs.copying.clients import Clients, CopyRefused, condition_name
 from neon_services.compute.jobs.copying.hypertables import Hypertables, read_hypertables
 from neon_services.compute.jobs.copying.routines import read_harmless_routines, read_superuser_routines
@@ -23,20 +23,11 @@ from neon_services.compute.sessions import Session, column, execute, exists
 log = logging.getLogger(__name__)
 
 _LEFT_OUT = {"ENCODING", "STDSTRINGS", "SEARCHPATH", "USER MAPPING"}
-_ROUTINES = ("FUNCTION", "PROCEDURE", "AGGREGATE")
 _LAST = {"ACL", "DEFAULT ACL", "COMMENT", "DATABASE PROPERTIES", "EVENT TRIGGER"}
 #: The superuser creates these kinds, whose statements have no expressions. Only the first set has owners.
-_PLAIN_OWNED = {
-    "COLLATION", "CONVERSION", "FOREIGN DATA WRAPPER", "OPERATOR", "OPERATOR CLASS", "OPERATOR FAMILY", "PROCEDURAL LANGUAGE",
-    "PUBLICATION", "SCHEMA", "SERVER", "TEXT SEARCH CONFIGURATION", "TEXT SEARCH DICTIONARY", "TYPE",
-}  # fmt: skip
-_PLAIN = _PLAIN_OWNED | {
+_PLAIN = PLAIN_OWNED | {
     "ACCESS METHOD", "CAST", "PUBLICATION TABLES IN SCHEMA", "SHELL TYPE", "TEXT SEARCH PARSER", "TEXT SEARCH TEMPLATE",
     "TRANSFORM",
-}  # fmt: skip
-_OWNED = _PLAIN_OWNED | {
-    *_ROUTINES, "DATABASE", "DOMAIN", "EVENT TRIGGER", "FOREIGN TABLE", "MATERIALIZED VIEW", "SEQUENCE",
-    "STATISTICS", "TABLE", "VIEW",
 }  # fmt: skip
 _LENT = {"PUBLICATION", "SERVER"}  # the temporary role adds tables to them
 _INSTALLERS = "SELECT e.oid, rolname, rolsuper FROM pg_extension e JOIN pg_roles r ON r.oid = extowner"
@@ -213,7 +204,7 @@ class Restore:
 
     async def _create(self, entry: Entry) -> None:
         # A routine that is not the temporary role's can be powerful, so it is closed before users' code could call it.
-        closes_routine = entry.kind == "ACL" and entry.name.startswith(_ROUTINES) and not entry.needs & self._borrowed.keys()
+        closes_routine = entry.kind == "ACL" and entry.name.startswith(ROUTINES) and not entry.needs & self._borrowed.keys()
         if entry.kind == "DATABASE":
             await self._give(entry, entry.owner)
         elif entry.kind == "EXTENSION":
@@ -223,11 +214,11 @@ class Restore:
             await self._give(entry, self._target.role)
             self._borrowed[entry.id] = entry
         elif (
-            entry.kind in _PLAIN or closes_routine or (entry.kind in _ROUTINES and entry.oid in self._schema.superuser_routines)
+            entry.kind in _PLAIN or closes_routine or (entry.kind in ROUTINES and entry.oid in self._schema.superuser_routines)
         ):
             await self._run(self._admin, _title(entry), entry.create)
             await self._give(entry, entry.owner)
-            if entry.kind in _ROUTINES:
+            if entry.kind in ROUTINES:
                 await self._open_routines(entry)
             elif entry.kind == "SCHEMA":
                 await execute(self._admin, "GRANT ALL ON SCHEMA {} TO {}", entry.name, self._target.role)
@@ -272,7 +263,7 @@ class Restore:
             await execute(self._admin, "GRANT ALL ON SCHEMA {} TO {}", name, self._target.role)
 
     async def _give(self, entry: Entry, owner: str) -> None:
-        if entry.kind in _OWNED and entry.drop:  # the sequence of an identity column has no statement, and follows its table
+        if entry.has_own_owner:
             what = entry.drop.removeprefix("DROP ").removesuffix(";\n").removesuffix(" CASCADE")
             if entry.kind in ("SCHEMA", "DATABASE"):
                 what = f"{entry.kind} {sql.Identifier(entry.name).as_string()}"

@@ -1,24 +1,24 @@
-"""A database's schema as pg_dump writes it, split into objects. No list of ours decides what belongs to a schema."""
+"""A database's schema as the objects of pg_dump's archive. No list of ours decides what belongs to a schema."""
 
 import asyncio
 import hashlib
+import itertools
 import re
+import tempfile
 from collections import defaultdict
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from typing import NamedTuple
 
+from neon_services.compute.jobs.copying.archive import Entry, read_entries
 from neon_services.compute.jobs.follow.subscriber.scope import Scope, read_scope
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.follow import Exclusions
 from neon_services.source.sessions import Session, column
 
 #: pg_dump gives up before the default deadlock_timeout, so that a migration at the source is not the victim of a deadlock.
-_OPTIONS = "-ws --lock-wait-timeout=900 --no-publications --no-subscriptions --no-tablespaces --no-security-labels"
-_HEADER = re.compile(
-    r"(?m)^(SET default_table_access_method = .*\n\n)?--\n-- Name: (.*); Type: (.*); Schema: (.*); Owner: .*\n--\n"
-)
-_FOOTER = "--\n-- PostgreSQL database dump complete\n"
+_OPTIONS = "-ws -Fc --lock-wait-timeout=900 --no-publications --no-subscriptions --no-security-labels"
+_NO_OBJECTS = ("ENCODING", "STDSTRINGS", "SEARCHPATH", "DATABASE", "DATABASE PROPERTIES")
 #: ``Subscription.disarm_triggers`` keeps the source's modes for the cutover.
 _TRIGGER_MODE = re.compile(r"(?m)^ALTER ((FOREIGN )?TABLE .* ENABLE (\w+ )?TRIGGER .*|EVENT TRIGGER .* ENABLE( \w+)?);\n+")
 #: CLUSTER leaves this mark on an index. It is maintenance, and changes no row.
@@ -54,40 +54,63 @@ def digest(*parts: object) -> str:
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
 
 
-class Dump:
-    """A function's body may look like a header. That only splits the function in two: every byte is compared and restored."""
+def _definition(entry: Entry) -> str:
+    """Return what must be equal on both sides."""
+    text = entry.create
+    if entry.kind in ("TRIGGER", "EVENT TRIGGER"):
+        text = re.sub(r";\n+", ";\n", _TRIGGER_MODE.sub("", text))
+    elif entry.kind in ("INDEX", "CONSTRAINT"):
+        text = _CLUSTERED.sub("", text)
+    elif entry.kind in ("ACL", "DEFAULT ACL"):  # their order is that of the grants
+        text = "\n".join(sorted(text.splitlines()))
+    if entry.access_method not in ("", "heap"):
+        text += f"\nUSING {entry.access_method}"
+    if entry.has_own_owner:
+        text += f"\nOWNER TO {entry.owner}"
+    return text.strip()
 
-    def __init__(self, text: str, scope: Scope) -> None:
-        end, self.scope = text.rindex(_FOOTER), scope
-        headers = list(_HEADER.finditer(text, 0, end))
-        starts = [*(header.start() for header in headers), end]
-        script, access_method, bodies = [text[: starts[0]]], "", defaultdict[Name, list[str]](list)
-        for header, stop in zip(headers, starts[1:], strict=True):
-            name, body, access_method = Name(*header.group(3, 4, 2)), text[header.end() : stop], header[1] or access_method
-            if scope.omits(*name):
-                script.append(header[1] or "")
-                continue
-            script += header[0], _AS_SUPERUSERS.format(body) if name.kind in _OF_SUPERUSERS else body
-            if name.kind in ("TRIGGER", "EVENT TRIGGER"):
-                body = re.sub(r";\n+", ";\n", _TRIGGER_MODE.sub("", body))
-            elif name.kind in ("INDEX", "CONSTRAINT"):
-                body = _CLUSTERED.sub("", body)
-            elif name.kind in ("ACL", "DEFAULT ACL"):  # their order is that of the grants
-                body = "\n".join(sorted(body.splitlines()))
-            elif name.kind in ("TABLE", "MATERIALIZED VIEW") and " = heap;" not in access_method:
-                body += access_method
-            if body.strip():
-                bodies[name].append(body.strip())
-        self.script = "".join([*script, text[end:]])
-        self.objects = {name: "\n".join(sorted(texts)) for name, texts in bodies.items()}
+
+def _name(entry: Entry) -> Name:
+    return Name(entry.kind, entry.schema or "-", entry.name)
+
+
+def _is_object(entry: Entry) -> bool:
+    """An archive also has settings for its restore, and the database itself."""
+    is_of_database = entry.kind in ("ACL", "COMMENT") and entry.name.startswith("DATABASE ")
+    return entry.kind not in _NO_OBJECTS and not is_of_database
+
+
+class Dump:
+    """The objects of an archive that are within a scope."""
+
+    def __init__(self, archive: bytes, scope: Scope) -> None:
+        self._archive, self.scope = archive, scope
+        entries = filter(_is_object, read_entries(archive, "surrogateescape"))
+        self._entries = [entry for entry in entries if not scope.omits(*_name(entry))]
+        definitions = defaultdict[Name, list[str]](list)
+        for entry in self._entries:
+            if definition := _definition(entry):
+                definitions[_name(entry)].append(definition)
+        self.objects = {name: "\n".join(sorted(texts)) for name, texts in definitions.items()}
         self.digest = digest(sorted(self.objects.items()))
+
+    async def script(self, programs: Path) -> str:
+        """Return the SQL that creates the objects. Raises NeonError."""
+        parts = []
+        for needs_superusers, entries in itertools.groupby(self._entries, lambda entry: entry.kind in _OF_SUPERUSERS):
+            with tempfile.NamedTemporaryFile("w") as chosen:
+                print(*(f"{entry.id};" for entry in entries), sep="\n", file=chosen, flush=True)
+                options = "--file=-", "--no-tablespaces", f"--use-list={chosen.name}"
+                output = await run("write the schema as SQL", self._archive, programs / "pg_restore", *options)
+            text = output.decode(errors="surrogateescape")
+            parts.append(_AS_SUPERUSERS.format(text) if needs_superusers else text)
+        return "".join(parts)
 
 
 async def dump(programs: Path, conninfo: str, scope: Scope, whose: str, *, is_sql_ascii: bool) -> Dump:
     """In a database of the encoding SQL_ASCII, comments and bodies can hold any bytes. Raises NeonError."""
     options = *_OPTIONS.split(), *scope.dump_options(), "-E", "SQL_ASCII" if is_sql_ascii else "UTF8", "--dbname", conninfo
-    text = await run(f"read {whose} schema", b"", programs / "pg_dump", *options)
-    return Dump(text.decode(errors="surrogateescape"), scope)
+    return Dump(await run(f"read {whose} schema", b"", programs / "pg_dump", *options), scope)
 
 
 async def restore(programs: Path, conninfo: str, script: str) -> None:

@@ -69,7 +69,7 @@ class SchemaCopy:
         )
         last = subscribe.format(sql.Identifier(SUBSCRIPTION), conninfo, sql.Identifier(slot), slot).as_string()
         # The health check's table is in the database postgres, where the source may have one of that name.
-        script = f"DROP TABLE IF EXISTS public.health_check;\n{theirs.script}\n{last}"
+        script = f"DROP TABLE IF EXISTS public.health_check;\n{await theirs.script(self._programs)}\n{last}"
         await restore(self._programs, self.conninfo(self._database), script)
 
     async def drift(self, theirs: Dump, ours: Dump, locale: Locale, memory: Memory) -> list[str]:
@@ -118,7 +118,7 @@ class SchemaCopy:
             try:
                 await execute(admin, "CREATE DATABASE {} TEMPLATE template0 CONNECTION LIMIT 0", SCRATCH_DATABASE)
                 await create_database(admin, SCRATCH_DATABASE, locale)
-                await restore(self._programs, conninfo, schema.script)
+                await restore(self._programs, conninfo, await schema.script(self._programs))
                 is_sql_ascii = locale["encoding"] == _SQL_ASCII
                 return (await dump(self._programs, conninfo, Scope([]), "the restored", is_sql_ascii=is_sql_ascii)).objects
             finally:
