@@ -45,11 +45,11 @@ RUN /opt/neon/bin/pip install --no-cache-dir --no-deps --no-build-isolation . \
 FROM server
 COPY --from=build /opt/neon /opt/neon
 COPY tools/container-entrypoint /usr/local/bin/
-RUN mkdir /docker-entrypoint-initdb.d
+RUN mkdir /docker-entrypoint-initdb.d && mkdir -m 777 /etc/neon-local \
+ && ln -s /var/lib/postgresql/data/neon/pgpass /etc/neon-local/pgpass
 # With PGHOST and PGPASSFILE, psql and pg_isready work in the container without further arguments.
 ENV PATH=/opt/neon/bin:/usr/lib/postgresql/17/bin:/usr/local/bin:/usr/sbin:/usr/bin NEON_LIB_DIR=/opt/neon/libraries \
-    LANG=en_US.utf8 PGHOST=127.0.0.1 PGPASSFILE=/var/lib/postgresql/data/neon/pgpass
-USER postgres
+    LANG=en_US.utf8 PG_MAJOR=17 PGDATA=/var/lib/postgresql/data PGHOST=127.0.0.1 PGPASSFILE=/etc/neon-local/pgpass
 EXPOSE 5432 4480
 HEALTHCHECK --interval=2s --timeout=10s --start-period=120s CMD ["pg_isready", "--quiet"]
 ENTRYPOINT ["container-entrypoint"]

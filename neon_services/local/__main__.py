@@ -186,7 +186,9 @@ def run(
 def main() -> int:
     """The command."""
     parser = build_parser()
-    arguments = parser.parse_args()
+    arguments, others = parser.parse_known_args()
+    if others and not arguments.postgres_env:
+        parser.error(f"unrecognized arguments: {' '.join(others)}")
     if not 0 <= arguments.cache_limit_mb < 1 << 31:
         parser.error(f"--cache-limit-mb: {arguments.cache_limit_mb} is not a size; 0 means no limit")
     try:
@@ -198,7 +200,8 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # without a handler, a container's first process ignores it
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     try:
-        wanted = postgres_env.read(os.environ, arguments.init_scripts, arguments.settings) if arguments.postgres_env else None
+        for_postgres = [*(f"-c{setting}" for setting in arguments.settings), *others]
+        wanted = postgres_env.read(os.environ, arguments.init_scripts, for_postgres) if arguments.postgres_env else None
         run(
             arguments.data.resolve(),
             arguments.cache_limit_mb,

@@ -8,6 +8,7 @@ import json
 import os
 import subprocess
 import urllib.error
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -16,7 +17,7 @@ import msgspec
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.local import services
 from neon_services.local.control_plane import ControlPlane
-from neon_services.local.init_scripts import PSQL, run_scripts
+from neon_services.local.init_scripts import PSQL, run_scripts, scripts_in
 from neon_services.local.postgres_env import DEFAULT_LOCALE, Locale, PostgresEnv
 from neon_services.local.processes import write_private
 
@@ -116,14 +117,31 @@ class DefaultProject:
         environment = _script_environment(wanted, self._control.wake(endpoint))
         _set_locale(wanted, environment)
         print(f"{READY} of the initial scripts")
-        if wanted.scripts is not None:
-            run_scripts(wanted.scripts, environment)
+        if scripts_in(wanted.scripts):
+            run_scripts(wanted.scripts, environment | {"PGHOST": _trust_socket(environment)})
+            # This applies what the scripts have set by ALTER SYSTEM, and ends the trust.
+            self._control.call("POST", f"/projects/{project}/endpoints/{endpoint}/suspend")
+            self._control.wake(endpoint)
         password = wanted.password.replace("\\", "\\\\").replace(":", "\\:")
         write_private(
             self._control.base / "pgpass", "".join(f"{host}:*:*:*:{password}\n" for host in (services.HOST, "localhost"))
         )
         self.record = Record(project, wanted.user, wanted.database, wanted.endpoint_settings)
         self._save()
+
+    def show_log(self) -> None:
+        """Copy what the default branch's Postgres logs from now on to the output, where users of a container look for it."""
+        for endpoint in self._endpoints():
+            log = self._control.agent.directory / f"{endpoint['id']}.log"
+            command = [
+                "tail",
+                f"--bytes=+{log.stat().st_size + 1}",
+                "--follow=name",
+                "--retry",
+                f"--pid={os.getpid()}",
+                str(log),
+            ]
+            self._tail = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
     def uri(self, address: str) -> str:
         """The plain connection string, without the password."""
@@ -140,10 +158,23 @@ def _set_locale(wanted: PostgresEnv, environment: dict[str, str]) -> None:
     """No index depends on it yet: the databases are new, and the catalogs sort by the collation C."""
     if set(wanted.locale) == {DEFAULT_LOCALE}:
         return
-    names = [f"--set={name}={value}" for name, value in wanted.locale._asdict().items()]
-    done = subprocess.run([*PSQL, "--quiet", *names], input=_SET_LOCALE, env=environment, text=True, check=False)
+    _run_sql(_SET_LOCALE, environment, **wanted.locale._asdict())
+
+
+def _trust_socket(environment: dict[str, str]) -> str:
+    """Let scripts log in as any role until the compute stops, and return the socket's directory. No other user can enter it."""
+    rules, directory = _run_sql("SHOW hba_file; SHOW unix_socket_directories;", environment).splitlines()
+    Path(rules).write_text(f"local all all trust\n{Path(rules).read_text()}")
+    _run_sql("SELECT pg_reload_conf();", environment)
+    return directory
+
+
+def _run_sql(script: str, environment: dict[str, str], **variables: str) -> str:
+    command = [*PSQL, "--quiet", "--no-align", "--tuples-only", *(f"--set={name}={value}" for name, value in variables.items())]
+    done = subprocess.run(command, input=script, env=environment, text=True, capture_output=True, check=False)
     if done.returncode:
-        raise NeonError(f"cannot give the new databases the locale {wanted.locale.collate}: see the error above")
+        raise NeonError(f"cannot prepare the new database: {done.stderr.strip()}")
+    return done.stdout
 
 
 def _script_environment(wanted: PostgresEnv, port: int) -> dict[str, str]:

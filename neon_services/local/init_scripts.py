@@ -21,11 +21,17 @@ _COMPRESSED: dict[str, Callable[[Path], IO[bytes]]] = {
     ".sql.zst": zstandard.open,
 }
 PSQL = ["psql", "--set=ON_ERROR_STOP=1", "--no-psqlrc", "--no-password"]
+#: The image of Postgres sources a script that is not executable, which can therefore call this function.
+_SOURCE = f'docker_process_sql() {{ {" ".join(PSQL)} "$@"; }}; . "$0"'
 
 
-def run_scripts(directory: Path, environment: dict[str, str]) -> None:
+def scripts_in(directory: Path | None) -> list[Path]:
+    return [] if directory is None else sorted(directory.glob("[!.]*"))
+
+
+def run_scripts(directory: Path | None, environment: dict[str, str]) -> None:
     """Run them in the order of their names. The environment tells psql where to connect. Raises NeonError."""
-    for path in sorted(directory.glob("[!.]*")):
+    for path in scripts_in(directory):
         try:
             status = _run(path, environment)
         except (OSError, EOFError, lzma.LZMAError, zlib.error, zstandard.ZstdError) as error:
@@ -44,7 +50,9 @@ def _run(path: Path, environment: dict[str, str]) -> int:
         return 0
     print(f"running {path}")
     if opener is None:
-        shell = [str(path)] if os.access(path, os.X_OK) and path.read_bytes()[:2] == b"#!" else ["bash", "-e", str(path)]
+        shell = (
+            [str(path)] if os.access(path, os.X_OK) and path.read_bytes()[:2] == b"#!" else ["bash", "-ec", _SOURCE, str(path)]
+        )
         command = shell if path.suffix == ".sh" else [*PSQL, f"--file={path}"]
         return subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, check=False).returncode
     with opener(path) as compressed, TemporaryFile() as text:  # a truncated archive must fail before psql sees half of it

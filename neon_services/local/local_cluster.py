@@ -3,6 +3,8 @@
 import os
 import shlex
 import subprocess
+import time
+import urllib.error
 from pathlib import Path
 
 import msgspec
@@ -16,7 +18,7 @@ from neon_services.local.cluster import Cluster
 from neon_services.local.control_plane import ControlPlane, for_drivers
 from neon_services.local.default_project import READY, RECORD, DefaultProject
 from neon_services.local.postgres_env import PostgresEnv
-from neon_services.local.processes import Process, write_private
+from neon_services.local.processes import Process, ServiceFailed, write_private
 from neon_services.local.state import PORTS, choose_ports, claim, read_state
 from neon_services.local.tokens import Tokens
 from neon_services.protocols.oidc_settings import read_oidc_settings
@@ -95,6 +97,7 @@ class LocalCluster(Cluster):
         if self.state.created and not self.control.projects():  # by a version without a control plane
             self.control.adopt(self)
         self.start_services(self._start)
+        self._wait_for_tenants()
         print(f"starting Postgres {self.major}")
         try:
             if self._default is None:
@@ -106,6 +109,18 @@ class LocalCluster(Cluster):
                 f"Postgres has not started in time: see the logs in {self.base}. If safekeepers have lost their data, start "
                 f"again, and meanwhile run: neon-admin --data {shlex.quote(str(self.base))} recover"
             ) from error
+
+    def _wait_for_tenants(self) -> None:
+        """The pageserver reports its status before it has attached its tenants, and refuses other requests until then."""
+        deadline = time.monotonic() + self.patience_s
+        while time.monotonic() < deadline:
+            try:
+                self.ask_pageserver("GET", f"/v1/tenant/{TenantId.generate()}")
+            except urllib.error.HTTPError as error:
+                if error.code != 503:
+                    return
+            time.sleep(0.02)
+        raise ServiceFailed(self.pageserver)
 
     def _start_default_project(self, default: DefaultProject) -> None:
         """The proxy starts last, so that its port is closed until a query succeeds."""
@@ -127,6 +142,8 @@ class LocalCluster(Cluster):
 
     def wait(self) -> Process:
         """The first service that ends."""
+        if self._default is not None:
+            self._default.show_log()
         while True:
             pid = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT).si_pid  # type: ignore[union-attr]
             for process in self.started:

@@ -1,6 +1,7 @@
 """The environment variables and arguments of Postgres's container image, for ``neon-local --postgres-env``."""
 
 import getopt
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -10,8 +11,19 @@ from typing import Any, NamedTuple
 from neon_services.ground.errors import ConfigError
 from neon_services.protocols.development import check_given_key
 
-#: Test setups often pass these. The safekeepers decide about durability here, and the proxy about addresses.
-_WITHOUT_EFFECT = ("fsync", "full_page_writes", "listen_addresses")
+#: Test setups often pass these. Here the safekeepers decide about durability, the proxy about addresses and TLS, and the
+#: compute about its log.
+_WITHOUT_EFFECT = [
+    "fsync",
+    "full_page_writes",
+    "listen_addresses",
+    "ssl",
+    "log_destination",
+    "logging_collector",
+    "log_line_prefix",
+    "log_timezone",
+]
+_SHORT_OPTIONS = {"-N": "max_connections", "-B": "shared_buffers", "-p": "port"}
 _INITDB_OPTIONS = [
     "locale=",
     "lc-collate=",
@@ -48,8 +60,8 @@ class PostgresEnv:
     notes: list[str]
 
 
-def read(environment: Mapping[str, str], scripts: Path | None, settings: Sequence[str]) -> PostgresEnv:
-    """Raises ConfigError."""
+def read(environment: Mapping[str, str], scripts: Path | None, arguments: Sequence[str]) -> PostgresEnv:
+    """``arguments`` are those of the program postgres. Raises ConfigError."""
     user = _variable(environment, "POSTGRES_USER") or "postgres"
     key = _variable(environment, "NEON_API_KEY")
     try:
@@ -58,17 +70,22 @@ def read(environment: Mapping[str, str], scripts: Path | None, settings: Sequenc
         raise ConfigError(f"NEON_API_KEY: {error}") from None
     if scripts is not None and not scripts.is_dir():
         raise ConfigError(f"--init-scripts: {scripts} is not a directory")
-    endpoint_settings, notes = _endpoint_settings(settings)
+    settings = _settings(arguments)
+    notes = [f"the setting {name} has no effect here" for name in _WITHOUT_EFFECT if settings.pop(name, None) is not None]
+    port = _port(settings.pop("port", "") or environment.get("PGPORT", ""), "PGPORT")
+    libraries = re.findall(r"[^\s,'\"]+", settings.pop("shared_preload_libraries", ""))
+    if zone := environment.get("TZ", "").removeprefix(":"):
+        settings.setdefault("timezone", zone)
     return PostgresEnv(
         user=user,
         database=_variable(environment, "POSTGRES_DB") or user,
         password=_variable(environment, "POSTGRES_PASSWORD"),
         api_key=key,
         locale=_locale(environment),
-        port=_port(environment, "PGPORT"),
-        public_port=_port(environment, "NEON_PUBLIC_PORT"),
+        port=port,
+        public_port=_port(environment.get("NEON_PUBLIC_PORT", ""), "NEON_PUBLIC_PORT"),
         scripts=scripts,
-        endpoint_settings=endpoint_settings,
+        endpoint_settings={"pg_settings": settings, "preload_libraries": {"enabled_libraries": libraries}},
         notes=notes + _notes(environment),
     )
 
@@ -87,8 +104,8 @@ def _variable(environment: Mapping[str, str], name: str) -> str:
     return value
 
 
-def _port(environment: Mapping[str, str], name: str) -> int | None:
-    if not (text := environment.get(name)):
+def _port(text: str, name: str) -> int | None:
+    if not text:
         return None
     if not (text.isascii() and text.isdigit() and 0 < int(text) < 1 << 16):
         raise ConfigError(f"{name} must be a port from 1 to 65535, not {text!r}")
@@ -110,19 +127,25 @@ def _locale(environment: Mapping[str, str]) -> Locale:
 
 
 def _notes(environment: Mapping[str, str]) -> list[str]:
-    notes = [f"{name} has no effect here" for name in ("POSTGRES_INITDB_WALDIR", "PGDATA") if environment.get(name)]
+    notes = ["POSTGRES_INITDB_WALDIR has no effect here"] if environment.get("POSTGRES_INITDB_WALDIR") else []
     if environment.get("POSTGRES_HOST_AUTH_METHOD") == "trust":
         notes.append("POSTGRES_HOST_AUTH_METHOD=trust has no effect here: every client needs the password")
     return notes
 
 
-def _endpoint_settings(arguments: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
-    settings = {}
-    for argument in arguments:
-        name, equals, value = argument.partition("=")
+def _settings(arguments: Sequence[str]) -> dict[str, str]:
+    settings, words = {}, iter(arguments)
+    for word in words:
+        if word.startswith("--"):
+            setting = word[2:]
+        elif word[:2] in _SHORT_OPTIONS:
+            setting = f"{_SHORT_OPTIONS[word[:2]]}={word[2:] or next(words, '')}"
+        else:
+            setting = (word[2:] or next(words, "")) if word.startswith("-c") else ""
+        name, equals, value = setting.partition("=")
         if not equals:
-            raise ConfigError(f"-c {argument}: expected NAME=VALUE, such as -c max_connections=200")
+            raise ConfigError(f"{setting or word}: expected a setting of Postgres, such as -c max_connections=200")
         settings[name.strip().lower().replace("-", "_")] = value
-    notes = [f"-c {name} has no effect here" for name in _WITHOUT_EFFECT if settings.pop(name, None) is not None]
-    libraries = [name.strip("'\" ") for name in settings.pop("shared_preload_libraries", "").split(",") if name.strip("'\" ")]
-    return {"pg_settings": settings, "preload_libraries": {"enabled_libraries": libraries}}, notes
+    if file := next((name for name in settings if name.endswith("_file") and "." not in name), None):
+        raise ConfigError(f"the setting {file} is not supported: remove it, and give each setting of that file with -c")
+    return settings

@@ -114,12 +114,24 @@ print(browser.open(listing).read().decode())
 
 
 def test_a_wrong_start_says_why_and_leaves_the_volume_alone(tmp_path):
+    assert "--user postgres" in podman("run", "--rm", "--cap-drop=all", "neon-local", status=2)
+    assert "mount a volume" in podman("run", "--rm", "--read-only", "--user=postgres", "neon-local", status=2)
     assert "POSTGRES_PASSWORD is not set" in podman("run", "--rm", "neon-local", status=2)
     (tmp_path / "PG_VERSION").write_text("17\n")
     tmp_path.chmod(0o777)
     volume = f"--volume={tmp_path}:/var/lib/postgresql/data"
     assert "pg_dump" in podman("run", "--rm", "--env=POSTGRES_PASSWORD=secret", volume, "neon-local", status=2)
     assert [path.name for path in tmp_path.iterdir()] == ["PG_VERSION"]
+
+
+def test_the_data_is_where_pgdata_says_also_in_a_directory_of_root(tmp_path):
+    for number in (1, 2):
+        run("--env=PGDATA=/data/postgres", f"--volume={tmp_path}:/data/postgres")
+        wait_healthy()
+        podman("exec", "db", "psql", "-U", "postgres", "-c", f"create table t{number} ()")
+        assert execute(URL, "select count(*) from pg_tables where schemaname = 'public'") == [(number,)]
+        assert "root" not in podman("top", "db", "user")
+        podman("rm", "--force", "db")
 
 
 def test_compose(shell):

@@ -28,6 +28,7 @@ RUN_AS = {
 }
 #: Text that looks like a command and tells nobody to run it, with what it is.
 MENTIONED = {
+    "docker exec": "how a program is started in a container",
     "apt upgrade": "what does not update Postgres",
     "pg_dump --schema-only": "what the differential test compares",
     "pg_amcheck --heapallindexed": "what the differential test checks",

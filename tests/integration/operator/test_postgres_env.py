@@ -115,6 +115,24 @@ def test_after_a_failed_script_the_next_start_begins_with_an_empty_database(loca
     assert execute(connect_string(port), "table t") == [(2,)]
 
 
+def test_scripts_log_in_as_any_role_and_their_settings_apply(local, port):
+    scripts = local.data.parent / "initdb"
+    (scripts / "1.sql").write_text(
+        "create role web login; alter role postgres password 'changed'; alter system set max_locks_per_transaction = 77"
+    )
+    (scripts / "2.sh").write_text(
+        "docker_process_sql <<<'grant create on schema public to web'; psql -U web -c 'create table t ()'"
+    )
+    local.start()
+    url = f"postgresql://postgres:changed@127.0.0.1:{port}/postgres"
+    assert execute(
+        url, "select tableowner, current_setting('max_locks_per_transaction') from pg_tables where tablename = 't'"
+    ) == [("web", "77")]
+    assert execute(url, "select from pg_hba_file_rules where auth_method = 'trust'") == []
+    execute(url, "do $$ begin raise warning 'it is in the output'; end $$")
+    wait_until(lambda: "WARNING:  it is in the output" in local.text, "the log of Postgres")
+
+
 def test_it_listens_beyond_loopback_only_with_a_password(local, port, monkeypatch):
     plain = local.argv[: local.argv.index("--postgres-env")]
     assert "--listen needs a password" in refusal([*plain, "--listen=127.0.0.2"])

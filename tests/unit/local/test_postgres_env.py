@@ -30,13 +30,17 @@ def test_the_locale(arguments, locale):
     assert read({"LANG": "en_US.utf8", "POSTGRES_INITDB_ARGS": arguments}, None, []).locale == locale
 
 
-def test_settings():
-    found = read({}, None, ["Max-Connections=200", "fsync=off", "shared_preload_libraries='pg_cron, rum'", "search_path=a=b"])
+def test_the_arguments_of_postgres():
+    arguments = ["--Work-Mem=7MB", "-N", "200", "-cfsync=off", "-c", "shared_preload_libraries='pg_cron, rum'", "-p5433"]
+    found = read({"TZ": "Europe/Berlin", "PGPORT": "1"}, None, [*arguments, "-c", "search_path=a=b"])
     assert found.endpoint_settings == {
-        "pg_settings": {"max_connections": "200", "search_path": "a=b"},
+        "pg_settings": {"work_mem": "7MB", "max_connections": "200", "search_path": "a=b", "timezone": "Europe/Berlin"},
         "preload_libraries": {"enabled_libraries": ["pg_cron", "rum"]},
     }
-    assert found.notes == ["-c fsync has no effect here"]
+    assert (found.port, found.notes) == (5433, ["the setting fsync has no effect here"])
+    for wrong, text in ((["-c"], "expected a setting"), (["-x=1"], "-x=1: expected"), (["--config_file=a"], "with -c")):
+        with pytest.raises(ConfigError, match=text):
+            read({}, None, wrong)
 
 
 @pytest.mark.parametrize(
