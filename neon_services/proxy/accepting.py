@@ -5,6 +5,7 @@ were optional, a client could send its own through a balancer that sends none.
 """
 
 import asyncio
+import errno
 import ipaddress
 import logging
 import socket
@@ -37,7 +38,7 @@ async def clients(listener: socket.socket) -> AsyncIterator[tuple[socket.socket,
                 break
             client, address = listener.accept()
             client.setblocking(False)
-            client.setsockopt(socket.IPPROTO_IP, _IP_MINTTL, 0)  # a handshake may have overlapped ignore_new_clients
+            _accept_any_ttl(client)
         except (ConnectionError, BlockingIOError):
             continue  # it left before its turn, or another process of this proxy has taken it
         except OSError as error:
@@ -46,6 +47,15 @@ async def clients(listener: socket.socket) -> AsyncIterator[tuple[socket.socket,
             continue
         yield client, address[0].removeprefix(_IPV4_AS_IPV6)
     await asyncio.Event().wait()
+
+
+def _accept_any_ttl(client: socket.socket) -> None:
+    """Its handshake may have overlapped ``ignore_new_clients``. Emulators such as qemu-user lack the option altogether."""
+    try:
+        client.setsockopt(socket.IPPROTO_IP, _IP_MINTTL, 0)
+    except OSError as error:
+        if error.errno != errno.ENOPROTOOPT:
+            raise
 
 
 def stop_accepting(listener: socket.socket) -> None:

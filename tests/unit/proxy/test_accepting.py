@@ -1,5 +1,7 @@
 """A listener that ignores new clients while the floating address moves."""
 
+import asyncio
+import errno
 import os
 import select
 import socket
@@ -29,3 +31,14 @@ async def test_an_unprivileged_proxy_neither_accepts_nor_refuses_new_clients(hos
                 assert select.select([accepted], [], [], 30)[0]
             # On loopback, a handshake or a refusal would be complete by now.
             assert select.select([listener], [late], [], 0) == ([], [], [])
+
+
+async def test_a_kernel_without_that_option_still_gets_its_clients(monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOPROTOOPT, "Protocol not available")
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()):
+        monkeypatch.setattr(socket.socket, "setsockopt", refuse)
+        accepted, address = await asyncio.wait_for(anext(clients(listener)), 30)
+        accepted.close()
+    assert address == "127.0.0.1"
