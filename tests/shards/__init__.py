@@ -260,7 +260,8 @@ SHARDS = {
         ],
     ),
     "assertions": Shard(
-        "postgres_ext/ compute/datadir/ compute/node/ wal/first_checkpoint.py wal/standby_start.py tests/support/server_",
+        "postgres_ext/ compute/datadir/ compute/node/ wal/first_checkpoint.py wal/standby_start.py tests/support/server_"
+        " tests/arm64.py",
         [
             Part("cassert-quick", f"{_WITH_ASSERTIONS} {_SHORT_DIFFERENTIAL}"),
             Part("suites-cassert", f"{_WITH_ASSERTIONS} tests.suites --evicting"),
@@ -269,6 +270,7 @@ SHARDS = {
             Part("replicas-cassert", f"{_WITH_ASSERTIONS} pytest -q tests/integration/compute/test_read_only.py"),
             Part("differential-cassert", f"{_WITH_ASSERTIONS} tests.differential --readers 12 --shrink 0"),
             Part("suites-lto", f"{_WITH_LTO} tests.suites --evicting"),
+            Part("arm64", "python -m tests.arm64 pytest -q -m smoke $(grep -rl --include=*.py mark.smoke tests/integration)"),
             Part("guard-lto", f"{_WITH_LTO} pytest -q tests/integration/compute/test_library_guard.py"),
         ],
     ),
