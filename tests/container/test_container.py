@@ -54,7 +54,7 @@ def nothing_left():
 @pytest.fixture
 def shell(tmp_path):
     made = Shell(tmp_path, HOME=str(tmp_path), DO_NOT_TRACK="1", PYTHONPATH=str(INSTALLED / "containers"))
-    made.install("docker", "podman", "--log-level=fatal")  # it complains that no systemd schedules the health check
+    made.install("docker", "bash", "-c", 'podman "$@" 2> >(grep -v "systemd connection" >&2)', "docker")  # for health checks
     install_neonctl(made)
     for page in (PAGE, "guides/pytest.md"):
         for name, text in example_files(page).items():

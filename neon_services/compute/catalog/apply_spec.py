@@ -39,7 +39,6 @@ async def apply_spec(spec: ComputeSpec, privileged_role: str, socket_directory: 
             await change_databases(server, session, spec.delta_operations)
             await _databases(session, spec.databases, privileged_role)
             await delete_roles(server, session, spec.delta_operations, privileged_role)
-            await ensure_health_check_table(session)
     except psycopg.Error as error:
         raise NeonError(f"applying the specification: {str(error).strip()}") from error
     if foreign:
@@ -127,7 +126,7 @@ async def _grant_all(session: Session, database: str, role: str) -> None:
 
 
 async def ensure_health_check_table(session: Session) -> None:
-    """What ``check_writability`` writes to. An outside Postgres may have dropped the schema."""
+    """What ``check_writability`` writes to. No start creates it, because migration tools refuse a schema that is not empty."""
     query = "SELECT to_regclass('public.health_check') IS NOT NULL OR to_regnamespace('public') IS NULL"
     row = await (await session.execute(query)).fetchone()
     if not row or not row[0]:
@@ -145,6 +144,7 @@ async def check_writability(socket_directory: str, port: int, major: int = 0) ->
             if await (await session.execute("SELECT 1 WHERE to_regnamespace('public') IS NULL")).fetchone():
                 await session.execute("SELECT pg_logical_emit_message(true, 'health_check', '')")
                 return
+            await ensure_health_check_table(session)
             await session.execute(
                 "INSERT INTO public.health_check VALUES (1, now()) ON CONFLICT (id) DO UPDATE SET updated_at = now()"
             )

@@ -11,7 +11,6 @@ import psycopg
 from msgspec.structs import replace
 
 from neon_services.compute.catalog import database_changes, personal_logins, role_changes
-from neon_services.compute.catalog.apply_spec import ensure_health_check_table
 from neon_services.compute.catalog.database_changes import refusal_of
 from neon_services.compute.catalog.ledger import Ledger, read_ledger, write_ledger
 from neon_services.compute.catalog.privileges import ensure_privileges
@@ -72,8 +71,6 @@ class CatalogChanges:
         problem = None
         try:
             await ensure_privileges(session, self._privileged_role, create=bool(due))
-            if due:
-                await ensure_health_check_table(session)
         except psycopg.Error as error:  # a prepared transaction may hold a lock, and a client has to connect to end it
             problem = f"the privileges of owners are not up to date: {str(error).strip()}"
         for change in due:

@@ -149,13 +149,14 @@ def test_the_specification_gives_nobody_a_superuser_of_somebody_else(cluster: Cl
 
 
 def test_a_compute_starts_although_the_specification_cannot_be_applied(compute: Compute) -> None:
-    compute.query("drop table public.health_check")
-    compute.query("create type public.health_check as enum ()")
+    for name in ("hers", "template1"):
+        compute.query(f"alter database {name} rename to former_{name}")
     compute.kill_everything()
     compute.start()
     status = http("GET", f"http://127.0.0.1:{compute.http_port}/status")
-    assert status["status"] == "running" and 'type "health_check" already exists' in status["error"]
-    compute.query("drop type public.health_check")
+    assert status["status"] == "running" and '"template1" does not exist' in status["error"]
+    for name in ("hers", "template1"):
+        compute.query(f"alter database former_{name} rename to {name}")
 
 
 def test_prepared_transactions_and_databases_wait_for_the_quorum(cluster: Cluster, compute: Compute) -> None:

@@ -113,6 +113,7 @@ def test_after_a_failed_script_the_next_start_begins_with_an_empty_database(loca
     script.write_text("create table t as select 2 as n")
     local.start()
     assert execute(connect_string(port), "table t") == [(2,)]
+    assert execute(connect_string(port), "select relname from pg_stat_user_tables") == [("t",)]
 
 
 def test_scripts_log_in_as_any_role_and_their_settings_apply(local, port):

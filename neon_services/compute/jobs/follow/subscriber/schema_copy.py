@@ -100,7 +100,7 @@ class SchemaCopy:
         return [f"{name} {_change(there.get(name), here.get(name))}".encode(errors="replace").decode() for name in different]
 
     def _is_expected(self, name: Name, there: Collection[Name], here: Collection[Name], memory: Memory) -> bool:
-        if name not in there:  # every compute has this table
+        if name not in there:  # a compute may have this table
             is_ours = Name("TABLE", "public", "health_check") not in there
             return (
                 is_ours
