@@ -174,6 +174,8 @@ def add_commands(command: Callable[..., ArgumentParser]) -> None:
     undo.add_argument(
         "--except-column", dest="except_columns", **columns, help="keep this column as it is now; may be repeated"
     )
-    undo.add_argument("--try", dest="trial", action="store_true", help="apply it to a new branch, and report what it did")
+    undo.add_argument(
+        "--try", dest="trial", action="store_true", help="apply it to a new branch, skipping conflicts, and report"
+    )
     undo.add_argument("--apply", action="store_true", help="apply it; set PGPASSWORD if the role's password is not stored")
     undo.add_argument("--in-batches", action="store_true", help="commit a few times a second, and skip conflicts")

@@ -1,0 +1,58 @@
+"""The container's size, start, stop and memory: ``python -m tests.container tests.benchmarks.bench_container``."""
+
+import statistics
+import subprocess
+import time
+from pathlib import Path
+
+from neon_services.local.processes import descendants
+from tests.support.local_support import execute
+from tests.waiting import wait_until
+
+URL = "postgresql://postgres:secret@127.0.0.1:5432/postgres"
+RUNS, IDLE_S = 3, 30
+
+
+def podman(*arguments):
+    return subprocess.run(["podman", *arguments], check=True, text=True, capture_output=True).stdout.strip()
+
+
+def seconds_to_first_row(*command):
+    began = time.monotonic()
+    podman(*command)
+    wait_until(lambda: execute(URL, "select 1"), "the first row", 120)
+    return time.monotonic() - began
+
+
+def memory_mb(field):
+    first = int(podman("inspect", "--format={{.State.Pid}}", "bench"))
+    lines = (
+        line for pid in (first, *descendants(first)) for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
+    )
+    return sum(int(line.split()[1]) for line in lines if line.startswith(f"{field}:")) * 1024 / 1e6
+
+
+def one_run(*, idles):
+    options = "--detach", "--name=bench", "--env=POSTGRES_PASSWORD=secret", "--publish=127.0.0.1:5432:5432"
+    try:
+        figures = {"first start, s": seconds_to_first_row("run", *options, "neon-local")}
+        if idles:
+            time.sleep(IDLE_S)
+            figures |= {"idle, proportional set size, MB": memory_mb("Pss"), "of it anonymous, MB": memory_mb("Pss_Anon")}
+        began = time.monotonic()
+        podman("stop", "--time=60", "bench")
+        figures["stop, s"] = time.monotonic() - began
+        return figures | {"later start, s": seconds_to_first_row("start", "bench")}
+    finally:
+        podman("rm", "--force", "--ignore", "--time=0", "bench")
+
+
+def main():
+    print(f"image, MB: {int(podman('image', 'inspect', '--format={{.Size}}', 'neon-local')) / 1e6:.0f}")
+    runs = [one_run(idles=not number) for number in range(RUNS)]
+    for name in runs[0]:
+        print(f"{name}: {statistics.median(run[name] for run in runs if name in run):.1f}")
+
+
+if __name__ == "__main__":
+    main()
