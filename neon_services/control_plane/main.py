@@ -239,13 +239,12 @@ async def _run(arguments: argparse.Namespace) -> int:
     timelines = TimelineKeeper(nodes, computes)
     watch = NodeWatch(nodes, patience_s=_HANG_S if offline_s is None else offline_s)
     memberships = Memberships(control_log, nodes, computes)
-    reconciler = Reconciler(control_log, Attachments(nodes), timelines, computes, memberships, watch)
     REGISTRY.register(BranchCollector(control_log))
     front = Front(arguments.zone, arguments.proxy_port)
     limits = Limits(arguments.projects_limit, arguments.branches_limit, arguments.max_autoscaling_limit)
     usage, audit_log, log_repair = UsageLedger(), AuditLog(storage), LogRepair(control_log)
     await usage.load(storage)
-    reconciler.wal_rates = usage.wal_rates
+    reconciler = Reconciler(control_log, Attachments(nodes), timelines, computes, memberships, watch, usage.wal_rates)
     failover = Failover(control_log, probes, computes, reconciler)
     diagnosis = Diagnosis(control_log, nodes, watch, usage, log_repair, lambda: failover.waits)
     diagnosis.mirror_url = arguments.mirror_url

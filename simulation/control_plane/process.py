@@ -57,8 +57,7 @@ class Process:
         self._timelines = timelines = TimelineKeeper(nodes, computes)
         watch = NodeWatch(nodes, patience_s=world.profile.patience_s)
         memberships = Memberships(self.log, nodes, computes)
-        self.reconciler = Reconciler(self.log, Attachments(nodes), timelines, computes, memberships, watch)
-        self.reconciler.wal_rates = world.wal_rates
+        self.reconciler = Reconciler(self.log, Attachments(nodes), timelines, computes, memberships, watch, world.wal_rates)
         services = Services(self.log, nodes, timelines, computes, self.reconciler, SEAL, Front("example.org"))
         self._server = make_server(services, None)
         self._server.freeze()

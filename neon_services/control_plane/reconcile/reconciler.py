@@ -88,6 +88,7 @@ class Reconciler:
         computes: Computes,
         memberships: Memberships,
         watch: NodeWatch,
+        wal_rates: WalRates | None = None,
     ) -> None:
         self._log = control_log
         self._attachments = attachments
@@ -105,7 +106,7 @@ class Reconciler:
         computes.on_wake = self._prefer
         #: Corrects what this control plane's own questions say about pageservers; see ``failover.py``.
         self.confirm: Callable[[State, Health], Awaitable[Health]] | None = None
-        self.wal_rates = WalRates()  #: empty, unless it is replaced by those of the usage ledger
+        self.wal_rates = WalRates() if wal_rates is None else wal_rates
         self._attachment_turns: dict[int, Admission] = defaultdict(lambda: Admission(_ATTACHMENTS_AT_ONCE))
 
     async def run(self) -> None:
