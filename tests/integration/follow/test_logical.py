@@ -28,6 +28,7 @@ create trigger stamp before insert on orders for each row execute function stamp
 create unlogged table cache (n int);
 grant select on orders to reader;
 """
+_LIKE_A_HEADER = "\n--\n-- Name: other; Type: TABLE; Schema: public; Owner: app\n--\n"
 
 
 @pytest.fixture
@@ -101,9 +102,15 @@ def test_changes_of_access_and_behaviour_are_drift(source, follow):
         ("create or replace function vat(n int) returns int return n * (1 + 2)", "function public.vat"),
         ("alter default privileges for role app grant select on tables to reader", "default acl"),
         ("alter table low alter o set statistics 5", "table public.low"),
+        ("grant create on schema public to reader", "a privilege of SCHEMA public"),
+        ("alter view recent owner to reader", "view public.recent now has `OWNER TO reader`"),
+        (
+            f"create or replace function vat(n int) returns int language sql as '{_LIKE_A_HEADER}select n'",
+            "function public.vat",
+        ),
     ]:
         source.sql(change)
-        assert named in drift_of(project)
+        assert named in (drift := drift_of(project)) and "public.other" not in drift
         project.sql(WRITABLE, change)
     project.wait_for()
 

@@ -1,13 +1,16 @@
 """What the compute agent decides without asking anybody."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from neon_services.compute.postgres_conf import make_postgres_settings
 from neon_services.compute.spec import parse_config
 from neon_services.compute_agent.cgroups import delegated_group, limits
+from neon_services.compute_agent.sizing import Machine
 from neon_services.compute_agent.wanted import (
     EndpointFile,
     HostSettings,
@@ -105,3 +108,12 @@ def test_only_a_delegated_control_group_is_divided(tmp_path: Path) -> None:
     (tmp_path / "a.service/cgroup.subtree_control").touch()
     assert delegated_group("4:memory:/x\n0::/a.service\n", tmp_path) == tmp_path / "a.service"
     assert delegated_group("0::/a.service/agent.start\n", tmp_path) == tmp_path / "a.service"
+
+
+@pytest.mark.parametrize("limits_memory", [True, False])
+def test_a_large_endpoint_gets_more_wal_between_checkpoints_also_without_cgroups(limits_memory):
+    host = HostSettings("10.0.0.7", Path("/pg"), machine=Machine(32, 128 << 30), limits_memory=limits_memory)
+    text = EndpointFile(replace(parse_wanted(body()), compute_units=8), 55436).text(host, Path("/sockets"))
+    place = {"library": Path("/neon.so"), "pgdata": Path("/db"), "connstr_port": None, "disk_bytes": 1 << 40}
+    written = make_postgres_settings(parse_config(json.loads(text)).spec, system_settings={}, **place).text
+    assert "max_wal_size = '8192MB'" in written and ("neon.memory_limit" in written) == limits_memory
