@@ -15,7 +15,7 @@ SUBJECTS = {
     "proxy": "proxy/ neon_native/proxy/",
     "health": "protocols/judgement.py admin/findings.py roles/monitoring/files/",
     "stores": "ground/storage/s3",
-    "prefetch": "postgres_ext/neon/prefetch/ postgres_ext/neon/cache/reading/readahead.c postgres_ext/neon/cache/reading/admission.c",
+    "prefetch": "postgres_ext/neon/prefetch/ */reading/readahead.c */reading/admission.c",
     "extensions-quick": "*/extensions.py postgres_ext/neon/privileges/extensions.c postgres_ext/neon/sessions/libraries.c",
     "follow": "*first_copy.py compute/jobs/follow/physical.py source/",
     "follow-logical": "compute/jobs/follow/subscriber/",
