@@ -7,7 +7,7 @@ RUN groupadd --system --gid 999 postgres && useradd --system --uid 999 --gid 999
  && mkdir -p /etc/postgresql-common && echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.conf \
  && apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-      postgresql-17 postgresql-17-pgvector pgbouncer python3 locales ca-certificates \
+      postgresql-17 postgresql-17-pgvector pgbouncer python3 locales ca-certificates tini \
  && apt-get install --yes libnss-unknown \
  && echo 'en_US.UTF-8 UTF-8' >/etc/locale.gen && locale-gen \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* /var/cache/debconf/*-old /etc/ssl/private/ssl-cert-snakeoil.key \
@@ -52,5 +52,6 @@ ENV PATH=/opt/neon/bin:/usr/lib/postgresql/17/bin:/usr/local/bin:/usr/sbin:/usr/
     LANG=en_US.utf8 PG_MAJOR=17 PGDATA=/var/lib/postgresql/data PGHOST=127.0.0.1 PGPASSFILE=/etc/neon-local/pgpass
 EXPOSE 5432 4480
 HEALTHCHECK --interval=2s --timeout=10s --start-period=120s CMD ["pg_isready", "--quiet"]
-ENTRYPOINT ["container-entrypoint"]
+# The kernel drops a signal to the first process until that has a handler, which takes Python a moment.
+ENTRYPOINT ["tini", "-s", "--", "container-entrypoint"]
 CMD ["postgres"]

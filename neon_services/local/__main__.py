@@ -197,7 +197,6 @@ def main() -> int:
         parser.error(f"--extension: {error}")
     if (arguments.settings or arguments.init_scripts) and not arguments.postgres_env:
         parser.error("-c and --init-scripts need --postgres-env")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # without a handler, a container's first process ignores it
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     try:
         for_postgres = [*(f"-c{setting}" for setting in arguments.settings), *others]

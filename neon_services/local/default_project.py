@@ -6,6 +6,7 @@ that. A start that finds a record without a project deletes what the earlier att
 
 import json
 import os
+import shutil
 import subprocess
 import urllib.error
 from pathlib import Path
@@ -23,6 +24,7 @@ from neon_services.local.processes import write_private
 
 RECORD = "default-project.json"
 _NEVER = -1
+_FREE_MB_MIN = 400  # each safekeeper has WAL segments of its own, and refuses WAL when little is left
 #: Testcontainers and other tools wait until the log has this line twice, as the image of Postgres writes it at a first start.
 READY = "database system is ready to accept connections"
 _SET_LOCALE = """
@@ -59,6 +61,10 @@ class DefaultProject:
                 raise ConfigError(f"the first start in {control.base} has not finished: start again with --postgres-env")
             if not wanted.password:
                 raise ConfigError("POSTGRES_PASSWORD is not set: the first start needs the superuser's password")
+            if (free_mb := shutil.disk_usage(control.base).free >> 20) < _FREE_MB_MIN:
+                raise ConfigError(
+                    f"{control.base} has {free_mb} MB free, and a new database needs {_FREE_MB_MIN}: use a larger volume"
+                )
             _check_locale(wanted.locale)
             self._save()
 

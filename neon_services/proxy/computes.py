@@ -96,6 +96,9 @@ class Computes:
             return None
         try:
             endpoint = await self._control_plane.find_endpoint(self._default_project, options.branch)
+        except refusals.Refusal as error:
+            error.sqlstate = refusals.CANNOT_CONNECT_NOW
+            raise
         except (NotNow, Unanswered) as error:
             log.warning("cannot find the endpoint of a branch: %s", error)
             raise refusals.from_control_plane(503, "") from error

@@ -6,7 +6,7 @@ from neon_services.ground.errors import NeonError
 #: Clients see no other code than a SQLSTATE. 53400 is configuration_limit_exceeded.
 SQLSTATE_OF_CODE: dict[str, str] = {ErrorCode.TOO_MANY_PAST_READS: "53400"}
 #: pg_isready takes an error with any other SQLSTATE for a server that accepts connections.
-_CANNOT_CONNECT_NOW = "57P03"
+CANNOT_CONNECT_NOW = "57P03"
 
 
 class Refusal(NeonError):
@@ -52,7 +52,7 @@ def from_control_plane(status: int, message: str, code: str = "") -> Refusal:
     known = {404: "endpoint cannot be found", 406: "endpoint is disabled"}
     text = known.get(status) or (message if status in (400, 422, 501) and message else "endpoint is temporarily unavailable")
     kind, sqlstate = "no_endpoint" if status in known else "control_plane", SQLSTATE_OF_CODE.get(code, "XX000")
-    sqlstate = _CANNOT_CONNECT_NOW if sqlstate == "XX000" and status == 503 else sqlstate
+    sqlstate = CANNOT_CONNECT_NOW if sqlstate == "XX000" and status in (406, 503) else sqlstate
     return Refusal(f"Control plane request failed: {text}", kind, sqlstate, code=code)
 
 
@@ -63,7 +63,7 @@ def wrong_password(role: str) -> Refusal:
 
 def no_compute() -> Refusal:
     """It should be running, and cannot be reached."""
-    return Refusal("Couldn't connect to compute node", "compute", _CANNOT_CONNECT_NOW)
+    return Refusal("Couldn't connect to compute node", "compute", CANNOT_CONNECT_NOW)
 
 
 def address_not_allowed(address: str) -> Refusal:

@@ -54,7 +54,8 @@ def nothing_left():
 @pytest.fixture
 def shell(tmp_path):
     made = Shell(tmp_path, HOME=str(tmp_path), DO_NOT_TRACK="1", PYTHONPATH=str(INSTALLED / "containers"))
-    made.install("docker", "bash", "-c", 'podman "$@" 2> >(grep -v "systemd connection" >&2)', "docker")  # for health checks
+    # Podman complains that no systemd schedules the health check.
+    made.install("docker", "sh", "-c", 'podman "$@" 2>errors; status=$?; grep -v systemd errors >&2; exit $status', "docker")
     install_neonctl(made)
     for page in (PAGE, "guides/pytest.md"):
         for name, text in example_files(page).items():
@@ -114,6 +115,8 @@ print(browser.open(listing).read().decode())
 
 
 def test_a_wrong_start_says_why_and_leaves_the_volume_alone(tmp_path):
+    small = "--tmpfs=/var/lib/postgresql/data:size=64m"
+    assert "use a larger volume" in podman("run", "--rm", "--env=POSTGRES_PASSWORD=secret", small, "neon-local", status=2)
     assert "--user postgres" in podman("run", "--rm", "--cap-drop=all", "neon-local", status=2)
     assert "mount a volume" in podman("run", "--rm", "--read-only", "--user=postgres", "neon-local", status=2)
     assert "POSTGRES_PASSWORD is not set" in podman("run", "--rm", "neon-local", status=2)
@@ -130,8 +133,14 @@ def test_the_data_is_where_pgdata_says_also_in_a_directory_of_root(tmp_path):
         wait_healthy()
         podman("exec", "db", "psql", "-U", "postgres", "-c", f"create table t{number} ()")
         assert execute(URL, "select count(*) from pg_tables where schemaname = 'public'") == [(number,)]
-        assert "root" not in podman("top", "db", "user")
+        assert podman("top", "db", "user").split().count("root") == 1, "only the first process, which passes signals on"
         podman("rm", "--force", "db")
+
+
+def test_it_stops_also_in_its_first_moment():
+    run()
+    podman("stop", "--time=120", "db")
+    assert podman("wait", "db") != "137\n"
 
 
 def test_compose(shell):

@@ -88,6 +88,8 @@ def test_a_plain_connection_string_reaches_main_and_a_name_reaches_its_branch(lo
     for options, text in (("branch=fix", "no branch 'fix'"), ("branch=bare", "has no endpoint"), (both, "both a branch and")):
         with pytest.raises(psycopg.OperationalError, match=text):
             execute(connect_string(port, "app", "app", options), "select")
+    assert psycopg.pq.PGconn.ping(main.encode()) == psycopg.pq.Ping.OK
+    assert psycopg.pq.PGconn.ping(connect_string(port, options="branch=bare").encode()) == psycopg.pq.Ping.REJECT
     stop(local)
 
     for name, value in (("POSTGRES_PASSWORD", "ignored"), ("NEON_API_KEY", KEYS[1])):
