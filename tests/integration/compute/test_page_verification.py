@@ -20,13 +20,13 @@ create index on t (id); create index on t using hash (id); create index on t usi
 create index on t using gist (point(id, n)); create index on t using gin ((array[id]));
 create index on t using brin (id); create index on t using bloom (id);
 """
-PUT = "    _put_page_rows(tip, batch, refs, implied)"
+PUT = "    _put_page_rows(tip, batch, refs, _PageRows(*rows))"
 
 
 def dropping(operation):
     """A kind of heap record, of users' tables."""
     kept = f"(refs['rel'] < 16384) | (refs['rmid'] != 10) | (batch.records['info'][refs['rec']] & 0xF0 != {operation})"
-    return f"{INGEST}blocks.py", PUT, f"    kept = {kept}\n    _put_page_rows(tip, batch, refs[kept], implied[kept])"
+    return f"{INGEST}blocks.py", PUT, f"    refs, *rows = _only({kept}, refs, *rows)\n{PUT}"
 
 
 BUGS = {

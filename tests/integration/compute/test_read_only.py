@@ -92,7 +92,8 @@ def test_a_replica_prefetches(project):
     project.query(f"create table t as {ROWS.format(30_000)}; create index on t (id); create index on t (hashint4(id)); analyze")
     with psycopg.connect(Replica(project).uri) as session:
         session.execute("set enable_seqscan = off; set enable_mergejoin = off; set enable_hashjoin = off")
-        for rows in ("t order by hashint4(id) limit 300", "generate_series(1, 200) g join t on id = g * 7919 % 30000"):
+        keys = "unnest(array(select g * 7919 % 30000 from generate_series(1, 200) g))"  # a computed key is not prefetched
+        for rows in ("t order by hashint4(id) limit 300", f"{keys} k join t on id = k"):
             ((counts,),) = session.execute(f"explain (analyze, prefetch, format json) select n from {rows}").fetchone()
             assert counts["Prefetch Hits"] > 100 and counts["Round Trips"] <= 30
 
