@@ -15,8 +15,9 @@ def only_loopback():
         pytest.fail("third-party clients get no network: run python -m tests.clients pytest tests/clients", pytrace=False)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def whole():
+    """It ends with each file, because other files need its ports for neon-local."""
     with running_whole("clients", kind=LikeLocal, proxy_port=5432, https_port=443) as running:
         yield running
 
