@@ -60,10 +60,14 @@ def end(compute: Compute) -> None:
     compute.wipe()
 
 
-def collect_garbage(cluster: Cluster, compute: Compute) -> int:
-    """The number of layers removed. It is 0 for one lease length after the timeline was loaded."""
+def wait_for_ingest(cluster: Cluster, compute: Compute) -> None:
     flushed = parse_lsn(compute.query("select pg_current_wal_flush_lsn()")[0][0])
     wait_until(lambda: parse_lsn(cluster.timeline_detail(compute.timeline)["last_record_lsn"]) >= flushed, "the WAL", 60)
+
+
+def collect_garbage(cluster: Cluster, compute: Compute) -> int:
+    """The number of layers removed. It is 0 for one lease length after the timeline was loaded."""
+    wait_for_ingest(cluster, compute)
     call(cluster, compute.timeline, "PUT", "checkpoint?compact=true")
     return call(cluster, compute.timeline, "PUT", "do_gc", {})["layers_removed"]
 
@@ -106,6 +110,7 @@ def test_history_is_folded_and_forgotten(cluster: Cluster) -> None:
         main.query(f"update numbers set value = value + {value}")
         main.query("vacuum numbers")
         if value in (2, 4):
+            wait_for_ingest(cluster, main)  # no control plane tells the pageserver what is committed
             kept[value] = branch(cluster, f"kept{value}", main.timeline)
 
     def folded() -> bool:
