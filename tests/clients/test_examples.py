@@ -1,12 +1,8 @@
 """The worked examples of masking, monitoring, API keys, import and following, with neon-local and the published neonctl."""
 
-import re
-
 import pytest
 
-from neon_services.local.processes import SCRIPTS
-from tests.clients import install_neonctl
-from tests.manual.shell import Shell
+from tests.clients.local_terminal import start_with_terminal
 from tests.manual.transcript import transcript
 from tests.support.follow_support import Sources
 from tests.support.local_support import local as local
@@ -34,12 +30,7 @@ class _SourcesOnThePagesPort(Sources):
 
 
 def test_each_example_prints_what_the_manual_shows(local, tmp_path):
-    local.start()
-    shell = Shell(tmp_path, HOME=str(tmp_path))
-    install_neonctl(shell)
-    admin = f'shift; exec {SCRIPTS}/neon-admin --data {local.data} "$@" 2>>progress'  # which lines it has depends on timing
-    shell.install("neon-admin", "sh", "-c", admin, "without --local")
-    pasted = "\n".join(re.findall(r"(?m)^ +((?:DATABASE_URL=|export ).*)", local.text))
+    shell, pasted = start_with_terminal(local, tmp_path)
     pasted += "\nPROJECT=" + shell.run(f"{pasted}\nneonctl projects list --output json | jq -r '.projects[0].id'")
 
     shell.run(f"{pasted}psql \"$DATABASE_URL\" -c 'select 1 / 0'", status=1)
