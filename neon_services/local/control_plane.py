@@ -86,12 +86,14 @@ class ControlPlane:
         for process in processes:
             self.wait_for(process)
         path = self.base / "api-key"
-        self.key = key or (path.read_text().strip() if path.exists() else "")
+        stored = path.read_text().strip() if path.exists() else ""
+        self.key = key or stored
         if not self._is_key_known():  # it is new, or a user has revoked it
             self.key = self._add_key(key)
             if key:
                 self._revoke_earlier_keys(_LOCAL_KEY)
-        write_private(path, f"{self.key}\n")
+        if self.key != stored:
+            write_private(path, f"{self.key}\n")
 
     def wait_for(self, process: Process) -> None:
         """Raises ServiceFailed."""

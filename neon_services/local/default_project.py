@@ -91,7 +91,7 @@ class DefaultProject:
         return self._control.call(method, f"/projects/{self.record.project}{path}", body)
 
     def _endpoints(self) -> list[dict[str, Any]]:
-        """The default branch's primary. Users may have deleted it or the project, and need the API to mend that."""
+        """The default branch's primary. Users may have deleted it or the project, and need the API to repair that."""
         try:
             branch = next(found for found in self._call("GET", "/branches")["branches"] if found["default"])
         except urllib.error.HTTPError as error:

@@ -51,8 +51,8 @@ def from_control_plane(status: int, message: str, code: str = "") -> Refusal:
     """The control plane has an answer, and it is no."""
     known = {404: "endpoint cannot be found", 406: "endpoint is disabled"}
     text = known.get(status) or (message if status in (400, 422, 501) and message else "endpoint is temporarily unavailable")
-    kind, sqlstate = "no_endpoint" if status in known else "control_plane", SQLSTATE_OF_CODE.get(code, "XX000")
-    sqlstate = CANNOT_CONNECT_NOW if sqlstate == "XX000" and status in (406, 503) else sqlstate
+    kind = "no_endpoint" if status in known else "control_plane"
+    sqlstate = SQLSTATE_OF_CODE.get(code, CANNOT_CONNECT_NOW if status in (406, 503) else "XX000")
     return Refusal(f"Control plane request failed: {text}", kind, sqlstate, code=code)
 
 
