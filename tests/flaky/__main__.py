@@ -1,6 +1,7 @@
 """Run the unit tests and the smoke tests beside busy processes, in other orders and with other numbers of cores.
 
-Then repeat each unit test that uses threads, the collector or a deadline. Nothing is rerun to make it pass: one failure fails.
+Meanwhile repeat each unit test that uses threads, the collector or a deadline. While those repetitions last, they are the busy
+processes. Nothing is rerun to make it pass: one failure fails.
 """
 
 import argparse
@@ -33,9 +34,9 @@ def busy_processes() -> Iterator[None]:
         yield
 
 
-def passes(name: str, arguments: list[str], reported_cores: int) -> bool:
+def start(name: str, arguments: list[str], reported_cores: int) -> subprocess.Popen[bytes]:
     variable = f"{cores.VARIABLE}={reported_cores}"
-    return subprocess.run(["tools/part", name, "env", variable, *_PYTEST, *arguments], cwd=REPOSITORY).returncode == 0
+    return subprocess.Popen(["tools/part", name, "env", variable, *_PYTEST, *arguments], cwd=REPOSITORY)
 
 
 def main() -> int:
@@ -45,16 +46,17 @@ def main() -> int:
     arguments = parser.parse_args()
     if min(arguments.rounds, arguments.repeats) < 0 or not (arguments.rounds or arguments.repeats):
         parser.error("--rounds and --repeats take numbers from 0, and one of them must be above 0")
-    outcomes = []
-    with busy_processes():
-        for number, count in zip(range(arguments.rounds), itertools.cycle((profile.CORES, 1, 2))):
-            order = f"--shuffle={seeds.current() + number}"
-            for kind, tests in (("unit", ["-n", "3", *_UNIT]), ("smoke", _SMOKE)):
-                outcomes.append(passes(f"{kind} tests, {order}, {cores.VARIABLE}={count}", [order, *tests], count))
+    parts = []
     if arguments.repeats:
         repeating = [f"--repeat-timed={arguments.repeats}", "-n", str(_REPEATING_WORKERS), *_UNIT]
-        outcomes.append(passes(f"unit tests that depend on timing, {arguments.repeats} times", repeating, profile.CORES))
-    return not all(outcomes)
+        parts.append(start(f"unit tests that depend on timing, {arguments.repeats} times", repeating, profile.CORES))
+    for number, count in zip(range(arguments.rounds), itertools.cycle((profile.CORES, 1, 2))):
+        order = f"--shuffle={seeds.current() + number}"
+        for kind, tests in (("unit", ["-n", "3", *_UNIT]), ("smoke", _SMOKE)):
+            with contextlib.nullcontext() if any(part.poll() is None for part in parts) else busy_processes():
+                parts.append(start(f"{kind} tests, {order}, {cores.VARIABLE}={count}", [order, *tests], count))
+                parts[-1].wait()
+    return any([part.wait() for part in parts])
 
 
 if __name__ == "__main__":
