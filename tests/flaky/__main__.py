@@ -56,7 +56,7 @@ def main() -> int:
             with contextlib.nullcontext() if any(part.poll() is None for part in parts) else busy_processes():
                 parts.append(start(f"{kind} tests, {order}, {cores.VARIABLE}={count}", [order, *tests], count))
                 parts[-1].wait()
-    return any([part.wait() for part in parts])
+    return sum(part.wait() != 0 for part in parts)
 
 
 if __name__ == "__main__":
