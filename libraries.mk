@@ -1,7 +1,8 @@
 # The compiled libraries. Included by the Makefile.
-PG_MAJORS ?= $(notdir $(wildcard /usr/lib/postgresql/*))
-WITH_HEADERS := $(foreach major,$(PG_MAJORS),$(and $(wildcard /usr/lib/postgresql/$(major)/bin/pg_config), \
-  $(wildcard /usr/include/postgresql/$(major)/server),$(major)))
+# An earlier target of the same run may install the packages, and $(wildcard) would remember that they were missing.
+PG_MAJORS ?= $(shell ls /usr/lib/postgresql 2>/dev/null)
+WITH_HEADERS = $(foreach major,$(PG_MAJORS),$(shell \
+  test -e /usr/lib/postgresql/$(major)/bin/pg_config -a -e /usr/include/postgresql/$(major)/server && echo $(major)))
 QUIETLY := --silent --no-print-directory --jobs=$(shell nproc)
 
 .PHONY: ext fuzzers

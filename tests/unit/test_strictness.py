@@ -162,6 +162,16 @@ def test_commands_that_run_beside_each_other_must_all_pass(statuses: tuple[int, 
     assert (bool(done.returncode), sorted(done.stdout.split())) == (any(statuses), ["0", "1", "2", "3"])
 
 
+def test_the_libraries_are_built_for_a_major_that_the_same_make_has_installed(tmp_path: Path) -> None:
+    major = tmp_path / "major"
+    rules = f"""
+include {REPOSITORY}/libraries.mk
+packages: ; @mkdir -p {major}/server {major}/bin && touch {major}/bin/pg_config
+"""
+    argv = ["make", "-f", "-", "MAKE=echo", f"PG_MAJORS=../../..{major}", "packages", "ext"]
+    assert f"{major}/bin/pg_config" in subprocess.run(argv, input=rules, text=True, capture_output=True, check=True).stdout
+
+
 def test_a_run_prints_a_line_for_each_part_and_ends_with_the_failures(tmp_path: Path) -> None:
     shutil.copytree(REPOSITORY / "tools", tmp_path / "tools", ignore=shutil.ignore_patterns("javascript"))
     script = """
