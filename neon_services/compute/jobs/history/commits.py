@@ -40,9 +40,9 @@ def summed(writes: np.ndarray, *keys: str) -> np.ndarray:
     """One row for each value of the keys, in their order."""
     if not len(writes):
         return writes
-    writes = writes[np.lexsort([writes[key] for key in reversed(keys)])]
+    writes = writes.take(np.lexsort([writes[key] for key in reversed(keys)]))  # an index would copy field by field
     starts = np.flatnonzero(np.r_[True, np.any([writes[key][1:] != writes[key][:-1] for key in keys], axis=0)])
-    sums = writes[starts]
+    sums = writes.take(starts)
     for name in _SUMS:
         sums[name] = np.add.reduceat(writes[name], starts)
     if writes["slots"].any():
@@ -55,12 +55,13 @@ def _marks(marks: list[tuple[int, int, int]]) -> np.ndarray:
 
 
 def _heap_writes(batch: WalBatch, database: int, detail: Detail) -> np.ndarray:
-    refs = batch.refs[(batch.refs["db"] == database) & (batch.refs["fork"] == 0) & np.isin(batch.refs["rmid"], (HEAP, HEAP2))]
+    refs = batch.refs
     operation = batch.records["info"][refs["rec"]] & _OPERATION
     is_multi = (refs["rmid"] == HEAP2) & (operation == _MULTI_INSERT)
     wanted = is_multi | ((refs["rmid"] == HEAP) & np.isin(operation, (_INSERT, _DELETE, _UPDATE, _HOT_UPDATE)))
-    refs, operation, is_multi = refs[wanted], operation[wanted], is_multi[wanted]
-    writes, records = np.zeros(len(refs), WRITE), batch.records[refs["rec"]]
+    wanted &= (refs["db"] == database) & (refs["fork"] == 0)
+    refs, operation, is_multi = refs.compress(wanted), operation[wanted], is_multi[wanted]
+    writes, records = np.zeros(len(refs), WRITE), batch.records.take(refs["rec"])
     writes["xid"], writes["file"], writes["block"] = records["xid"], refs["rel"], refs["blk"] * (detail != "files")
     writes["inserted"], writes["deleted"] = operation == _INSERT, operation == _DELETE
     writes["updated"] = np.isin(operation, (_UPDATE, _HOT_UPDATE)) & (refs["block_id"] == 0)

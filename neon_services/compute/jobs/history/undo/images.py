@@ -41,6 +41,13 @@ async def _versions(side: Side, blocks: np.ndarray) -> np.ndarray:
     return np.frombuffer(await side.scan("tidsend(t.ctid) || xidsend(t.xmin)", blocks), _VERSION)
 
 
+def _numbers(versions: np.ndarray, blocks: np.ndarray) -> np.ndarray:
+    """One integer for each version in these few blocks, because numpy sorts those much faster than bytes."""
+    return np.asarray(
+        np.searchsorted(blocks, versions["block"]) << 48 | versions["item"].astype(np.int64) << 32 | versions["xmin"]
+    )
+
+
 async def images_of(difference: Difference, progress: Callable[[str], None]) -> AsyncIterator[Images]:
     """Within one file, a version with the same place and the same creator is the same."""
     sides = {"before": difference.before, "after": difference.after}
@@ -51,8 +58,11 @@ async def images_of(difference: Difference, progress: Callable[[str], None]) -> 
         some = blocks[at : at + _BLOCKS_AT_ONCE]
         old, new = await asyncio.gather(*(_versions(s, some[some < n]) for s, n in zip(sides.values(), sizes, strict=True)))
         if difference.has_one_file:
-            olds, news = (one.view(f"S{_VERSION.itemsize}") for one in (old, new))
-            old, new = difference.own(old[~np.isin(olds, news)]), difference.own(new[~np.isin(news, olds)])
+            olds, news = (_numbers(one, some) for one in (old, new))
+            old, new = (
+                difference.own(one.compress(np.isin(these, others, assume_unique=True, invert=True)))
+                for one, these, others in ((old, olds, news), (new, news, olds))
+            )
         for (name, side), versions in zip(sides.items(), (old, new), strict=True):
             if len(versions):
                 yield Images(name, side, versions)
