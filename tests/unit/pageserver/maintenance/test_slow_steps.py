@@ -37,8 +37,10 @@ async def test_other_timelines_pass_a_merge_that_hangs(tenant, monkeypatch):
     assert stuck.is_being_rewritten and not is_merged(stuck)
 
 
-async def test_slow_steps_do_not_pile_up(tenant, monkeypatch):
+@pytest.mark.parametrize(("cores", "at_once"), [(2, 2), (32, 4)])
+async def test_slow_steps_do_not_pile_up(tenant, monkeypatch, cores, at_once):
     """Each merge needs memory."""
+    monkeypatch.setenv("NEON_CORES", str(cores))
     running, counts, served = set(), [], set()
 
     async def slow_step(timeline, _):
@@ -51,6 +53,6 @@ async def test_slow_steps_do_not_pile_up(tenant, monkeypatch):
         return True
 
     monkeypatch.setattr(scheduler, "maintain", slow_step)
-    timelines = {await due_for_a_merge(tenant) for _ in range(4)}
-    await eventually(lambda: served == timelines and max(counts) > 1, "every timeline's turn", 50)
-    assert max(counts) == 2
+    timelines = {await due_for_a_merge(tenant) for _ in range(at_once + 2)}
+    await eventually(lambda: served == timelines and max(counts) >= at_once, "every timeline's turn", 50)
+    assert max(counts) == at_once
