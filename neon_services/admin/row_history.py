@@ -15,7 +15,7 @@ from neon_services.admin.progress import Progress
 from neon_services.ground.errors import NeonError
 
 _KINDS = ("inserted", "updated", "deleted")
-_INTERRUPTS = (signal.SIGINT, signal.SIGTERM)
+_INTERRUPTS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 _UNDO_OPTIONS = (
     "since",
     "until",
@@ -36,6 +36,8 @@ def _ask(cluster: Cluster, arguments: Namespace, kind: str, **body: Any) -> Any:
     body |= {"role_name": arguments.role} if "role" in arguments else {}
     progress, shown = Progress(), ""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cancels the job
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as by nohup
+        signal.signal(signal.SIGHUP, signal.default_int_handler)
     job: Any = {"state": "failed"}
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, _INTERRUPTS)  # a job can be cancelled only when its ID is known
@@ -164,8 +166,10 @@ def add_commands(command: Callable[..., ArgumentParser]) -> None:
         "id", metavar="ID", nargs="+", default=[], help="of transactions; or use --since, --until and --table"
     ).required = False
     for sub in (listing, undo, diff):
-        sub.add_argument("--since", metavar="MOMENT", help="a time such as 2026-12-17T15:00:00Z, or an LSN")
-        sub.add_argument("--until", metavar="MOMENT", help="likewise" + " (default: now)" * (sub is not undo))
+        sub.add_argument("--since", metavar="MOMENT", help="after this time, such as 2026-12-17T15:00:00Z, or this LSN")
+        sub.add_argument(
+            "--until", metavar="MOMENT", help="up to and including this one" + " (default: now)" * (sub is not undo)
+        )
     diff.add_argument("--base", metavar="BRANCH", help="to compare with (default: the parent; with --since, the branch itself)")
     undo.add_argument("--skip-conflicts", action="store_true", help="leave out the rows that have conflicts")
     undo.add_argument("--fire-triggers", action="store_true", help="do not disable triggers during the undo")

@@ -190,7 +190,7 @@ class RowHistoryHandlers:
         if bool(ids) == bool(body.since) or bool(body.since) != bool(body.until) or (body.since and not body.tables):
             raise Refused(422, "name either transactions from the list, or a period by since, until and its tables")
         if (body.apply and body.trial) or (body.in_batches and not (body.apply or body.trial)):
-            raise Refused(422, "either apply the undo or try it; batches need one of the two")
+            raise Refused(422, "choose either --apply or --try (apply or trial in the API); batches need one of the two")
         order = await (self._of_transactions(jobs, ids) if ids else self._of_period(jobs, body))
         branch = jobs.state.project(jobs.project_id).branch(jobs.branch_id)
         if (timeline := order.before.timeline) != branch.timeline:

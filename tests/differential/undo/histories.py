@@ -11,13 +11,14 @@ import random
 import subprocess
 import threading
 from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import psycopg
 from psycopg.conninfo import make_conninfo
 
 from tests import seeds
-from tests.differential.undo.schemas import Generator
+from tests.differential.undo.schemas import ROWS, Generator
 from tests.support.api_support import ApiProject
 from tests.support.control_plane_support import running_whole
 from tests.support.row_history import ask, position
@@ -38,6 +39,7 @@ ODD_SETTINGS = {
 }
 #: What cannot be undone even if nobody else has written.
 _LIMITS = ("DEFERRABLE", "would act on that")
+_PARENT = 3  # the number of that column
 _COLUMNS = """select attnum, attname, atttypid::regtype::text from pg_attribute
 where attrelid = %s::regclass and attnum > 0 and not attisdropped and attname not in ('hits', 'stamp')"""
 
@@ -71,10 +73,14 @@ class Round:
         self._project, self._database, self._ours, self._stock, self._choose = project, database, ours, stock, choose
         self._made = Generator(choose)
         self._tables, self.log, self._kinds, self._xids = self._made.tables, [], set(), []
+        self._statements, self._updated, self._created = [], set(), set()
         self._written, self._without_oracle, self._has_migrated = defaultdict(dict), set(), False
 
     def _state(self, session=None):
         return _rows(session or self._ours, self._tables)
+
+    def _archived(self):
+        return {(one.name, key) for one in self._tables for (key,) in self._ours.execute(f"select id from archive{one.name}")}
 
     def _mistake(self):
         before = self._state()
@@ -87,6 +93,7 @@ class Round:
         self._xids += self._ours.execute("select xid(pg_current_xact_id())::text::bigint").fetchone()
         self._ours.execute("commit")
         self._kinds.update(kinds)
+        self._statements += statements
         self.log.append(f"MISTAKE {'; '.join(statements)}")
 
     def _write(self):
@@ -98,6 +105,8 @@ class Round:
         _attempt(self._stock, statement)
         oracle = self._state(self._stock)
         self._without_oracle |= changed ^ _differing(theirs, oracle)
+        self._created |= changed - before.keys()
+        self._updated |= changed & before.keys() & after.keys()
         for key in changed:
             old, new = before.get(key, [{}])[0], after.get(key, [{}])[0]
             self._written[key] |= {number: value for number, value in new.items() if old.get(number, 0) != value}
@@ -123,16 +132,16 @@ class Round:
                     table, key = choose.choice(keys)
                     try:
                         hits[table, key] += session.execute(f"update {table} set hits = hits + 1 where id = {key}").rowcount
-                    except (psycopg.errors.CheckViolation, psycopg.errors.DeadlockDetected):
+                    except (psycopg.IntegrityError, psycopg.errors.DeadlockDetected):  # a newer constraint is not valid
                         continue
 
-        thread = threading.Thread(target=work if is_on and keys else None)
-        thread.start()
-        try:
-            yield hits
-        finally:
-            stop.set()
-            thread.join()
+        with ThreadPoolExecutor(1) as application:
+            working = application.submit(work if is_on and keys else stop.wait)
+            try:
+                yield hits
+            finally:
+                stop.set()
+            working.result()
         for (table, key), count in (+hits).items():
             assert self._ours.execute(f"select sum(hits) from {table} where id = {key}").fetchone() == (count,), (table, key)
 
@@ -156,7 +165,8 @@ class Round:
         body |= {"transaction_ids": others} if others else {}
         for name, value in (ODD_SETTINGS | choose.choice([{}, {"search_path": "public"}])).items():
             self._ours.execute(f"alter database {self._database} set {name} = '{value}'")
-        before = self._state()
+        before, archived = self._state(), self._archived()
+        (counter,) = self._ours.execute("select setval('counter', %s, false)", [choose.choice([2, 9000])]).fetchone()
         # The file lists its conflicts before it runs, so there the writes must not make new ones.
         with self._counting_hits(busy and (mode != "file" or self._kinds <= {"update", "erase"})) as hits:
             report = ask(self._project, "undo", **body)
@@ -168,7 +178,18 @@ class Round:
                 )
                 assert done.returncode == 0, done.stderr.decode(errors="replace")
         self._judge(report, before, is_quiet=not (self._written or self._has_migrated or +hits))
+        least = max(counter, 501) if "truncate" in self._kinds else counter
+        assert self._ours.execute("select nextval('counter')").fetchone()[0] >= least, "the sequence repeats a number"
+        if len(self._statements) == 1:  # after another mistake, a copy is no longer exact
+            assert not (lost := archived - self._archived() - self._state().keys()), f"{lost} are in neither table"
         return len(_differing(before, self._state())), report["conflict_count"]
+
+    def _check_parents(self, now, before):
+        """No row returns as the child of a row that the application has made since, with the key of the real parent."""
+        for table in (one for one in self._tables if one.parent):
+            for key in (key for key in now.keys() - before.keys() if key[0] == table.name):
+                parent = now[key][0][_PARENT]
+                assert parent == "NULL" or (table.parent, int(parent.strip("'"))) not in self._created, f"a stranger has {key}"
 
     def _judge(self, report, before, *, is_quiet):
         now, oracle, listed = self._state(), self._state(self._stock), set()
@@ -183,6 +204,13 @@ class Round:
                 assert key not in before or self._written[key], one
         if is_quiet and report["conflicts"]:
             assert any(limit in one["reason"] for one in report["conflicts"] for limit in _LIMITS), report["conflicts"]
+        if self._kinds <= {"delete", "truncate"} and len(self._xids) == 1 and not self._has_migrated:
+            self._check_parents(now, before)
+        if self._kinds == {"swap"} and len(self._statements) == 1 and not self._has_migrated:
+            table = self._statements[0].split()[1]
+            # The application has meant the row that had this key after the mistake, which the oracle cannot know.
+            for key in (key for key in self._updated if key[0] == table and key[1] <= ROWS and key in before):
+                assert now.get(key) == before[key], f"the later write to {key} is in another row now"
         for key in sorted(now.keys() | oracle.keys() | before.keys()):
             if key in listed:
                 assert now.get(key) == before.get(key), f"the conflicting row {key} has changed"

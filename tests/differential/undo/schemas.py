@@ -8,7 +8,7 @@ create domain positive as int check (value > 0); create type pair as (n int, s t
 create domain feeling as mood; create function to_mood(text) returns mood language sql as $$select 'b'::public.mood$$;
 create cast (text as mood) with function to_mood(text) as assignment;
 create function stamp() returns trigger language plpgsql as 'begin new.stamp := coalesce(old.stamp, 0) + 1; return new; end';
-create table ddl_log (tag text);
+create table ddl_log (tag text); create sequence counter start 500; select nextval('counter');
 create table pairs (a int, b int, primary key (a, b)); insert into pairs select g / 2, g % 2 from generate_series(0, 61) g;
 create function log_ddl() returns event_trigger language plpgsql as 'begin insert into public.ddl_log values (tg_tag); end';
 """
@@ -103,6 +103,7 @@ class Generator:
         if kind == "partitioned":
             table.ddl += (f"create table {name}_{part} partition of {name} for values in ({part})" for part in (0, 1))
         table.ddl.append(table.insert(f"generate_series(1, {ROWS})", "g", "nullif(g / 3, 0)"))
+        table.ddl.append(f"create table archive{name} (serial serial primary key, like {name})")
         if kind == "inherited":
             table.ddl.append(f"create table {name}_child (primary key (id)) inherits ({name})")
             table.ddl.append(
@@ -134,9 +135,12 @@ class Generator:
             "move": f"update {name} set part = 1 - part where {where}",
             "reload": f"delete from {name}; "
             + table.insert(f"generate_series({fresh + 1}, {fresh + ROWS})", f"g - {fresh}", "null"),
-            "truncate": f"truncate {name} cascade",
+            "truncate": f"truncate {name} cascade; alter sequence counter restart with 1",
+            "archive": f"with moved as (delete from {name} where {where} returning *)"
+            f" insert into archive{name} select nextval('archive{name}_serial_seq'), * from moved",
+            "swap": f"update {name} set id = -id where id <= {ROWS}; update {name} set id = {ROWS + 1} + id where id < 0",
         }
-        (kind,) = choose.choices(list(kinds), [8, 3, 2, 4, 2, 1, 1, 1, 1])
+        (kind,) = choose.choices(list(kinds), [8, 3, 2, 4, 2, 1, 1, 1, 2, 4, 2])
         return kind, kinds[kind]
 
     def write(self, ids):
@@ -144,7 +148,7 @@ class Generator:
         choose, fresh = self._choose, next(self._numbers)
         table = choose.choice(self.tables)
         own, column = choose.choice(ids[table.name] or [1]), choose.choice(sorted(table.columns))
-        kind = "insert" if table.kind == "keyless" else choose.choices(["update", "insert", "reuse", "delete"], [6, 1, 1, 1])[0]
+        kind = "insert" if table.kind == "keyless" else choose.choices(["update", "insert", "reuse", "delete"], [6, 1, 3, 1])[0]
         if kind == "update" and table.columns[column] not in _FEW_VALUES:
             return f"update {table.name} set {column} = {table.value(column, fresh)} where id = {own}"
         if kind == "delete":

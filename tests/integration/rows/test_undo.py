@@ -417,3 +417,132 @@ def test_an_applied_undo_needs_the_password_and_the_rights_of_its_role(shop):
     for open_period in ({"since": position(shop), "until": position(shop)}, {"since": position(shop), "tables": ["users"]}):
         assert "until and its tables" in shop.refused("POST", path, open_period)[1]
     assert len(shop.sql(_WRONG)) == 3000
+
+
+_SEATS = """create table seats (no int primary key deferrable, name text, paid int);
+insert into seats values (1, 'alice', 10), (2, 'bob', 20), (3, 'carol', 30)"""
+_SEATED = [(1, "alice", 10), (2, "bob", 20), (3, "carol", 30)]
+
+
+@pytest.mark.parametrize("way", _WAYS)
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "update seats set no = no % 3 + 1",
+        "update seats set no = -no; update seats set no = 4 + no",
+        "update seats set no = no + 1; insert into seats values (1, 'dave', 0)",
+    ],
+)
+def test_a_later_value_stays_with_a_row_that_has_got_the_key_of_another(shop, mistake, way):
+    shop.sql(_SEATS)
+    shop.sql("update seats set paid = 0")
+    done = commit(shop, mistake)
+    shop.sql("update seats set paid = 500 where name = 'alice'")
+    rows = shop.sql("table seats order by no")
+    assert undo(shop, [done], way, skip_conflicts=True)["conflict_count"] >= 2 and shop.sql("table seats order by no") == rows
+
+
+def test_rows_that_have_got_other_keys_return_only_whole(shop):
+    shop.sql(_SEATS)
+    shift = commit(shop, "update seats set no = no + 1, paid = paid + 1")
+    assert "can be undone only by whole rows" in " ".join(undo(shop, [shift], columns=["paid"])["notes"])
+    assert shop.sql("select paid from seats order by name") == [(11,), (21,), (31,)]
+    undo(shop, [shift], except_columns=["paid"])
+    assert shop.sql("table seats order by no") == _SEATED
+
+
+def test_an_update_of_another_unique_column_or_of_locked_rows_moves_nothing(shop):
+    shop.sql(_SEATS, "alter table seats add unique (name)")
+    mistake = commit(shop, "select from seats for update; update seats set name = upper(name); update seats set paid = 0")
+    shop.sql("update seats set paid = 500 where no = 1")
+    assert undo(shop, [mistake], columns=["name"])["conflict_count"] == 0
+    assert shop.sql("select name, paid from seats order by no") == [("alice", 500), ("bob", 0), ("carol", 0)]
+
+
+@pytest.mark.parametrize("way", _WAYS)
+def test_the_only_copy_of_a_row_without_a_key_stays(shop, way):
+    shop.sql("create table notes (author int references users, body text); insert into notes values (1, 'one'), (2, 'two')")
+    shop.sql("create table archive (id serial primary key, author int, body text)")
+    mistake = commit(shop, "with moved as (delete from notes returning *) insert into archive (author, body) table moved")
+    shop.sql("delete from users where id = 2")
+    report = undo(shop, [mistake], way, skip_conflicts=True)
+    assert shop.sql("select body from notes") == [("one",)] and shop.sql("select body from archive") == [("two",)]
+    assert "recognizes only exact copies" in " ".join(report["notes"])
+
+
+@pytest.mark.parametrize("way", ["file", "apply"])
+def test_a_sequence_that_has_been_set_further_since_stays_there(shop, way):
+    shop.sql("create table t (id serial); insert into t values (default)")
+    mistake = commit(shop, "truncate t restart identity")
+    shop.sql("select setval('t_id_seq', 1001, false)")
+    assert "is behind the rows" not in " ".join(undo(shop, [mistake], way)["notes"])
+    assert shop.sql("insert into t values (default) returning id") == [(1001,)]
+
+
+def test_a_trigger_for_replicas_does_not_act(shop):
+    shop.sql(
+        "create function spoil() returns trigger language plpgsql as 'begin new.plan := 0; return new; end';"
+        "create trigger spoil before update on users for each row execute function spoil();"
+        "alter table users enable replica trigger spoil"
+    )
+    mistake = commit(shop, _OOPS)
+    with shop.connect("root") as session:
+        session.execute("alter role root set session_replication_role = replica")
+    undo(shop, [mistake], role_name="root")
+    assert shop.sql(_WRONG) == [] and shop.sql("select tgenabled from pg_trigger where tgname = 'spoil'") == [("R",)]
+
+
+def test_what_the_file_cannot_carry_names_the_other_way(shop):
+    for name, encoding, value in (("japanese", "euc_jp", r"\xad\xf0"), ("western", "win1252", r"\x81")):
+        shop.sql(f"create database {name} encoding {encoding} template template0 locale 'C'")
+        shop.sql(f"create table t (id int primary key, v text); insert into t values (1, E'{value}')", database=name)
+        since = position(shop)
+        shop.sql("delete from t", database=name)
+        report = ask(shop, "undo", since=since, until=position(shop), tables=["t"], database_name=name)
+        assert "use --apply" in (report if isinstance(report, str) else " ".join(report["notes"]))
+    mistake = commit(shop, _OOPS)
+    shop.sql("alter table users set unlogged")
+    assert "use --apply" in " ".join(ask(shop, "undo", transaction_id=mistake["id"])["notes"])
+
+
+_CUSTOMERS = """create table customers (id serial primary key, name text, phone text);
+create table orders (id serial primary key, customer int references customers on update cascade, what text);
+create table items (id serial primary key, of_order int references orders);
+insert into customers (name) values ('ann'), ('ben'); insert into orders (customer, what) values (1, 'ann'), (2, 'ben');
+insert into items (of_order) values (1), (2)"""
+_OWNERS = "select name, what from orders join customers c on c.id = customer order by what"
+
+
+@pytest.mark.parametrize("way", _WAYS)
+@pytest.mark.parametrize("is_seeded", [False, True])
+def test_a_stranger_with_an_old_key_gets_no_orders(shop, way, is_seeded):
+    shop.sql(_CUSTOMERS)
+    sign_up = "insert into customers (name) values ('stranger')"
+    mistake = commit(shop, f"truncate customers restart identity cascade; {sign_up * is_seeded}")
+    shop.sql("update customers set phone = '555'" if is_seeded else sign_up)
+    assert undo(shop, [mistake], way, skip_conflicts=True)["conflict_count"] == 3
+    assert shop.sql(_OWNERS) == [("ben", "ben")] and shop.sql("select name from customers where id = 1") == [("stranger",)]
+
+
+@pytest.mark.parametrize("way", _WAYS)
+@pytest.mark.parametrize(
+    "later", ["select", "update customers set phone = '555' where name = 'ann'", "insert into orders values (9, 2, 'ann')"]
+)
+def test_orders_stay_with_customers_that_have_exchanged_their_keys(shop, way, later):
+    shop.sql(_CUSTOMERS)
+    mistake = commit(shop, "update customers set id = -id; update customers set id = 3 + id")
+    shop.sql(later)
+    undo(shop, [mistake], way, skip_conflicts=True)
+    assert set(shop.sql(_OWNERS)) == {("ann", "ann"), ("ben", "ben")}
+    assert shop.sql("select id from customers where name = 'ann'") == [(1 if later == "select" else 2,)]
+
+
+def test_the_same_undo_does_not_run_twice_at_once(shop):
+    mistake = commit(shop, _OOPS)
+    with shop.connect() as holder, ThreadPoolExecutor(1) as pool:
+        with holder.transaction():
+            holder.execute("select from users where id = 1 for update")
+            first = pool.submit(undo, shop, [mistake], "batches")
+            wait_until(lambda: shop.sql("select 1 from pg_locks where locktype = 'advisory'"), "the first undo", 60)
+            assert "is being applied already" in undo(shop, [mistake], "batches")
+        assert first.result()["conflict_count"] == 0

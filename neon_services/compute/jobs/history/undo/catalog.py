@@ -94,10 +94,10 @@ WHERE c.oid = %s::oid AND relreplident <> 'f' AND pg_get_replica_identity_index(
 """
 _SWITCHES = """
 WITH own(oid) AS (SELECT %s::oid)
-SELECT json_build_array('TRIGGER', tgname, tgenabled = 'A', tgtype & 4 > 0, tgtype & 16 > 0, tgtype & 8 > 0)
-FROM own JOIN pg_trigger ON tgrelid = own.oid WHERE NOT tgisinternal AND tgenabled IN ('O', 'A')
-UNION ALL SELECT json_build_array('RULE', rulename, ev_enabled = 'A', ev_type = '3', ev_type = '2', ev_type = '4')
-FROM own JOIN pg_rewrite ON ev_class = own.oid WHERE ev_enabled IN ('O', 'A')
+SELECT json_build_array('TRIGGER', tgname, tgenabled, tgtype & 4 > 0, tgtype & 16 > 0, tgtype & 8 > 0)
+FROM own JOIN pg_trigger ON tgrelid = own.oid WHERE NOT tgisinternal AND tgenabled <> 'D'
+UNION ALL SELECT json_build_array('RULE', rulename, ev_enabled, ev_type = '3', ev_type = '2', ev_type = '4')
+FROM own JOIN pg_rewrite ON ev_class = own.oid WHERE ev_enabled <> 'D'
 """
 
 
@@ -178,7 +178,7 @@ class Switch(msgspec.Struct, array_like=True):
 
     kind: str
     name: str
-    is_always: bool
+    firing: str  #: under which session_replication_role: O for the origin, R for replicas, A for always
     on_insert: bool
     on_update: bool
     on_delete: bool

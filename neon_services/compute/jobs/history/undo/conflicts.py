@@ -31,7 +31,8 @@ def families_with_moves(targets: list[Target]) -> dict[str, list[Target]]:
         families[(target.table.label, *target.table.ancestors)[-1]].append(target)
     for label, members in families.items():
         left, entered = [one for one in members if one.counts.deleted], [one for one in members if one.counts.inserted]
-        if left and entered and (len({one.number for one in left + entered}) > 1 or left[0].unpaired_updates):
+        may_have_moved = left and entered and (len({one.number for one in left + entered}) > 1 or left[0].unpaired_updates)
+        if may_have_moved or any(one.has_new_keys for one in members):
             found[label] = members
     return found
 
@@ -91,15 +92,16 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
     def _found(self, target: Target) -> str:
         """Each change beside its present row. ``state`` is null if it is due, empty if it is undone, or else a conflict."""
         has_moves = any(target in members for members in self._moving.values())
-        compared = target.restored if has_moves or target.counts.inserted or target.counts.deleted else target.updated
+        is_whole = has_moves or target.may_pair_strangers
+        compared = target.restored if is_whole or target.counts.inserted or target.counts.deleted else target.updated
 
         may_have_moved = has_moves or target.key is None or bool(target.table.ancestors)
 
         def is_still(one: Attribute, image: str) -> str:
             return same(one, f"t.p{one.number}::{one.carrier}", target.value(f"u.{image}", one), is_stored=True)
 
-        def counts(one: Attribute) -> str:  # rows that have moved may be paired wrongly, so they must be unchanged as a whole
-            return "true" if has_moves else target.restores(one)
+        def counts(one: Attribute) -> str:  # rows that may be paired wrongly must be unchanged as a whole
+            return "true" if is_whole else target.restores(one)
 
         is_changed = {
             one.name: f"{counts(one)} AND NOT ({is_still(one, 'm')} OR u.had AND {is_still(one, 'o')})" for one in compared
@@ -170,9 +172,9 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         )
 
     @staticmethod
-    def _leaving(target: Target, used: list[Attribute]) -> str:
+    def _leaving(target: Target, used: list[Attribute], *, all_leave: bool = False) -> str:
         """The due changes that take a row's present values of these columns away. Empty if there are none."""
-        if not (touches := target.touches(used)) and not target.counts.inserted:
+        if not (touches := "true" if all_leave else target.touches(used)) and not target.counts.inserted:
             return ""
         return f"FROM found_{target.number} u WHERE {_DUE} AND u.has AND (NOT u.had OR {touches or 'false'})"
 
@@ -238,10 +240,12 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
     def _columns(target: Target, end: End) -> list[Attribute]:
         return target.using([one.number for one in target.at(end)])
 
-    def _leaving_at(self, end: End) -> str:
+    def _leaving_at(self, end: End, *, with_handed_over: bool = False) -> str:
+        """A key is handed over if it stays in the table, but may then belong to another row."""
         found = []
         for target in (one for one in self.targets if one.at(end)):
-            if rows := self._leaving(target, self._columns(target, end)):
+            changes_hands = with_handed_over and target.has_new_keys and not set(target.at(end)).isdisjoint(target.key_fields)
+            if rows := self._leaving(target, self._columns(target, end), all_leave=changes_hands):
                 self._present_used[target.number].update(target.at(end))
                 keys = "".join(f", u.p{one.number} AS k{at}" for at, one in enumerate(target.at(end)))
                 oid = f"{literal(target.table.label)}::regclass::oid"
@@ -266,19 +270,20 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
             return f"LATERAL (SELECT t.tableoid AS oid, t.ctid AS tid FROM {end.relation} t WHERE {condition} OFFSET 0)"
 
         parents, children = (of("t", [quoted(name) for name in end.names]) for end in (key.parent, key.child))
-        going, following = self._leaving_at(key.parent), self._leaving_at(key.child)
+        going = self._leaving_at(key.parent)
+        losing, following = (self._leaving_at(end, with_handed_over=True) for end in (key.parent, key.child))
         # A child must not join another row that has taken the key of its parent.
         coming, wanting = (
             self._writing_at(key.parent, f"({_DUE} OR NOT u.has AND u.state <> '')"),
             self._writing_at(key.child, _DUE),
         )
-        if going:
+        if losing:
             self.neighbours.add(key.child)
             self.is_referred.update(one.number for one in self.targets if one.at(key.parent))
             # A key such as 1.0 or a citext can change and stay equal.
             stays = f"(s.t, s.n) = (p.t, p.n) AND {joined(of('p'), of('s'), key.parent_operators)}"
-            leaves = f"(SELECT * FROM ({going}) p WHERE NOT EXISTS (SELECT FROM ({coming}) s WHERE {stays}))"
-            rows = leaves if coming and not key.acts_on_update else f"({going})"
+            leaves = f"(SELECT * FROM ({losing}) p WHERE NOT EXISTS (SELECT FROM ({coming}) s WHERE {stays}))"
+            rows = leaves if coming and not key.acts_on_update else f"({losing})"
             yield (
                 f"SELECT p.t, p.n, {'f.t, f.n' if following else _NOBODY}, {literal(REFERRED.format(key.child.label))}, false\n"
                 f"    FROM {rows} p CROSS JOIN {lookup(key.child, joined(of('p'), children))} c"
@@ -309,6 +314,13 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
                 + f"\n    LEFT JOIN ({going}) g ON (g.oid, g.tid) = (p.oid, p.tid)" * bool(going)
                 + f"\n    WHERE pg_catalog.num_nulls({', '.join(of('c'))}) = 0 AND {any_of(doubts)}"
             )
+            for parent in (one for one in self.targets if one.may_pair_strangers and one.at(key.parent)):
+                self._wanted_used[parent.number].update(parent.at(key.parent))
+                wanted = [f"u.w{one.number}" for one in parent.at(key.parent)]
+                yield (
+                    f"SELECT c.t, c.n, {parent.number}, u.n, {why}, false FROM ({wanting}) c\n"
+                    f"    JOIN found_{parent.number} u ON u.had AND u.has AND {joined(wanted, of('c'))}"
+                )
 
     def _of_moves(self) -> Iterator[str]:
         for (label, members), group in zip(self._moving.items(), self._groups, strict=False):

@@ -9,11 +9,17 @@ import numpy as np
 from neon_services.compute.jobs.history.difference import Difference, Side
 from neon_services.compute.jobs.history.undo.catalog import Attribute
 from neon_services.compute.jobs.history.undo.step import SEARCH_PATH
+from neon_services.compute.jobs.history.undo.text import literal
 
 #: For a session that reads images. Even a scan needs the user's search path, if an index has a function that relies on it.
 PREPARING = f"SELECT pg_catalog.set_config('search_path', {SEARCH_PATH}, false), set_config('enable_seqscan', 'off', false)"
 _BLOCKS_AT_ONCE = 1000  # the compute's cache keeps them from the search until their rows are read
 _VERSION = np.dtype([("block", ">u4"), ("item", ">u2"), ("xmin", ">u4")])
+#: currtid2 follows the updates of a row, to the version that this compute sees.
+_KEYS = """SELECT encode(string_agg(int8send(coalesce(digest, 0)), '' ORDER BY n), 'hex')
+FROM (SELECT pg_catalog.currtid2({name}, tid) AS tid, n FROM pg_catalog.unnest({tids}) WITH ORDINALITY u(tid, n) OFFSET 0) u
+LEFT JOIN LATERAL (SELECT pg_catalog.hashtextextended(ROW({key})::text, 0) AS digest
+  FROM ONLY {table} t WHERE t.ctid = u.tid OFFSET 0) t ON true"""
 _TID = b'"(0000000000,00000)",'
 
 
@@ -25,16 +31,34 @@ class Images:
 
     def query(self, columns: list[str]) -> str:
         assert self.side.table is not None
-        text = np.tile(np.frombuffer(_TID, np.uint8), (len(self.versions), 1))
-        for name, end, digits in (("block", 12, 10), ("item", 18, 5)):
-            powers = 10 ** np.arange(digits - 1, -1, -1)
-            text[:, end - digits : end] += (self.versions[name].astype(np.int64)[:, None] // powers % 10).astype(np.uint8)
-        tids = text.tobytes()[:-1].decode()
-        return f"SELECT {', '.join(columns)} FROM ONLY {self.side.table.label} t WHERE t.ctid = ANY ('{{{tids}}}'::tid[])"
+        return f"SELECT {', '.join(columns)} FROM ONLY {self.side.table.label} t WHERE t.ctid = ANY ({_tids(self.versions)})"
 
     def value(self, name: str, one: Attribute) -> str:
         """The SQL of a field's image."""
         return self.side.columns[name] + f"::{one.carrier}" * (one.carrier != one.base or not one.has_binary_form)
+
+
+def _tids(versions: np.ndarray) -> str:
+    text = np.tile(np.frombuffer(_TID, np.uint8), (len(versions), 1))
+    for name, end, digits in (("block", 12, 10), ("item", 18, 5)):
+        powers = 10 ** np.arange(digits - 1, -1, -1)
+        text[:, end - digits : end] += (versions[name].astype(np.int64)[:, None] // powers % 10).astype(np.uint8)
+    return f"'{{{text.tobytes()[:-1].decode()}}}'::tid[]"
+
+
+async def _keys(side: Side, key: list[str], versions: np.ndarray) -> np.ndarray:
+    """For each version, a digest of the key that its row has on this side, or 0 if the row is gone."""
+    assert side.table is not None
+    values, label = ", ".join(side.columns[name] for name in key), side.table.label
+    ((found,),) = await side.past.read(_KEYS.format(key=values, name=literal(label), table=label, tids=_tids(versions)))
+    return np.frombuffer(bytes.fromhex(found or ""), np.int64)
+
+
+async def _has_new_keys(difference: Difference, versions: np.ndarray) -> bool:
+    """The WAL cannot tell an update of the key from one of another unique column, or of a row that was locked before."""
+    sides = (difference.before, difference.after)
+    old, new = await asyncio.gather(*(_keys(side, difference.result.key, versions) for side in sides))
+    return bool(((new != 0) & (new != old)).any())
 
 
 async def _versions(side: Side, blocks: np.ndarray) -> np.ndarray:
@@ -63,6 +87,8 @@ async def images_of(difference: Difference, progress: Callable[[str], None]) -> 
                 difference.own(one.compress(np.isin(these, others, assume_unique=True, invert=True)))
                 for one, these, others in ((old, olds, news), (new, news, olds))
             )
+            if difference.most_rekeyed and difference.result.key and len(old) and not difference.has_new_keys:
+                difference.has_new_keys = await _has_new_keys(difference, old.compress(old["block"] < sizes[1]))
         for (name, side), versions in zip(sides.items(), (old, new), strict=True):
             if len(versions):
                 yield Images(name, side, versions)

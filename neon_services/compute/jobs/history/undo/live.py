@@ -36,8 +36,6 @@ _SORTED_PAGES_MAX = 1000  # in a larger table, a sorted list of conflicts is not
 _FIRST_BATCH_ROWS, _FEW_ROWS, _BATCH_S, _PATIENCE_S = 500, 50, 0.25, 60.0
 _BATCH_LIMIT_S = 0.7  # later rows may cost far more than those by which a batch was sized
 _CONTENTION = ("55P03", "40P01", "40001", "23505", "23P01", "23503")
-_MAY_PASS = f"reason <> '{CHANGED}'"  # a skipped row that may only have lacked a row of another batch
-_WAITING = f"SELECT n FROM undo_skipped WHERE t = {{}} AND {_MAY_PASS}"
 _TALLY = "SELECT t, action, NULL, NULL, count(*), NULL FROM undo_plan GROUP BY t, action"
 _KEEP_SKIPPED = """DELETE FROM undo_skipped WHERE (t, n) IN (SELECT t, n FROM undo_plan);
 WITH moved AS (DELETE FROM undo_plan WHERE action = 'skip' RETURNING *) INSERT INTO undo_skipped TABLE moved"""
@@ -61,6 +59,13 @@ async def connect(directory: Path, order: Order, stack: AsyncExitStack) -> Past:
     settings = "SELECT pg_catalog.set_config(name, %s, false) FROM pg_catalog.pg_settings WHERE lower(name) = %s"
     await session.cursor().executemany(settings, [(value, name) for name, value in _SESSION.items()])
     await session.execute("BEGIN; SET LOCAL search_path = pg_catalog, pg_temp")
+    try:  # the backend of a cancelled job needs up to a second to end
+        await session.execute("SET LOCAL lock_timeout = '3s'")
+        name = f"undo {order.xid} {sorted(order.commits)} {order.stretches[0].start} {sorted(order.tables)}"
+        await session.execute("SELECT pg_advisory_lock(hashtextextended(%s, 0))", [name])
+        await session.execute(f"SET LOCAL lock_timeout = '{SETTINGS['lock_timeout']}'")
+    except psycopg.errors.LockNotAvailable:
+        raise Objection("this undo is being applied already, by another job: wait for that one, or cancel it") from None
     (database,) = await column(session, "SELECT oid FROM pg_database WHERE datname = current_database()")
     return Past(session, session, database, await tables_of(session))
 
@@ -72,6 +77,22 @@ class _Span:
     target: Target
     start: int
     end: int
+
+
+def _waiting(target: Target) -> str:
+    """A query of the skipped rows that may only have lacked a row of another batch, or that other rows may need."""
+    return f"SELECT n FROM undo_skipped WHERE t = {target.number} AND ({target.may_pair_strangers} OR reason <> '{CHANGED}')"
+
+
+def _ancestors(target: Target, targets: list[Target]) -> list[Target]:
+    """The target itself, and those that it refers to by any chain of foreign keys."""
+    found = {target.number: target}
+    for _ in targets:
+        ends = [key.parent for one in found.values() for key in one.rules.foreign_keys if one.at(key.child)]
+        if not (new := {one.number: one for one in targets if one.number not in found and any(map(one.at, ends))}):
+            break
+        found |= new
+    return list(found.values())
 
 
 class Live:
@@ -179,16 +200,22 @@ class Live:
         return is_applied
 
     async def _in_batches(self, outcome: Outcome) -> bool:
-        """Rows that cannot be split, or that need a row of a later batch, are left to one last transaction."""
+        """Rows that cannot be split, or that need a row of a later batch, are left to one last transaction.
+
+        If that restores deleted rows, it also removes all inserted ones, because each may be the only copy of one of those.
+        """
         targets = self._plan.targets
         moving = [one for members in families_with_moves(targets).values() for one in members]
-        whole = [one for one in targets if one in moving or one.key is None]
+        undivided = {one.number for one in targets if one in moving or one.key is None}
+        whole = [one for one in targets if any(other.number in undivided for other in _ancestors(one, targets))]
+        divided, keeps_copies = [one for one in targets if one not in whole], any(one.counts.deleted for one in whole)
         await self._run(self._plan.sequences.sql())
-        for span in _spans([one for one in targets if one not in whole]):
+        for span in _spans(divided, with_inserted=not keeps_copies):
             await self._span(span, outcome)
-        waiting = await column(self._session, f"SELECT DISTINCT t FROM undo_skipped WHERE {_MAY_PASS}")
-        rest = {t: f"(SELECT * FROM undo_{t} WHERE n IN ({_WAITING.format(t)}))" for t in waiting}
-        rest |= {one.number: one.changes for one in whole}
+        rest = {one.number: one.changes for one in whole}
+        for one in divided:
+            if (keeps_copies and one.counts.inserted) or await column(self._session, f"{_waiting(one)} LIMIT 1"):
+                rest[one.number] = f"(SELECT * FROM {one.changes} WHERE n IN ({_waiting(one)}){' OR NOT had' * keeps_copies})"
         self._progress(f"undoing the rows that belong together: {outcome.progress}")
         return await self._step(rest, outcome, first=self._creation())
 
@@ -216,18 +243,22 @@ class Live:
             size = min(2 * size, max(_FEW_ROWS, int(size * _BATCH_S / (moved_at - began))))
 
     async def _sources(self, batch: _Span) -> dict[int, str]:
-        """A batch also has the skipped rows that its own may need: their parents, or the originals of their copies."""
+        """A batch also has the skipped rows that its own may need: their parents, or the originals of their copies.
+
+        Those rows are decided again, so the batch needs their skipped parents too.
+        """
         target, parts = batch.target, {batch.target.number: [f"SELECT generate_series({batch.start + 1}, {batch.end})"]}
         is_inserted = batch.start >= target.counts.total - target.counts.inserted
-        parents = [key.parent for key in target.rules.foreign_keys if target.at(key.child)]
+        needed = self._plan.targets if is_inserted else _ancestors(target, self._plan.targets)
         skipping = await column(self._session, "SELECT DISTINCT t FROM undo_skipped")
-        for one in self._plan.targets:
-            if one.number in skipping and one.counts.deleted and (is_inserted or any(map(one.at, parents))):
-                parts.setdefault(one.number, []).append(_WAITING.format(one.number))
+        refers_to_itself = any(target.at(key.child) and target.at(key.parent) for key in target.rules.foreign_keys)
+        for one in (one for one in needed if one is not target or is_inserted or refers_to_itself):
+            if one.number in skipping and (one.counts.deleted or one.may_pair_strangers):
+                parts.setdefault(one.number, []).append(_waiting(one))
         return {n: f"(SELECT * FROM undo_{n} WHERE n = ANY (ARRAY({' UNION '.join(own)})))" for n, own in parts.items()}
 
 
-def _spans(targets: list[Target]) -> Iterator[_Span]:
+def _spans(targets: list[Target], *, with_inserted: bool) -> Iterator[_Span]:
     """Parents return before their children, and leave after them."""
     parents = {
         at: [
@@ -246,14 +277,18 @@ def _spans(targets: list[Target]) -> Iterator[_Span]:
             parent, child = error.args[1][:2]
             parents[child] = [one for one in parents[child] if one != parent]
     yield from (_Span(one, 0, one.counts.total - one.counts.inserted) for one in ordered)
-    yield from (_Span(one, one.counts.total - one.counts.inserted, one.counts.total) for one in reversed(ordered))
+    if with_inserted:
+        yield from (_Span(one, one.counts.total - one.counts.inserted, one.counts.total) for one in reversed(ordered))
 
 
 def _explained(error: psycopg.Error, undone: int) -> str:
     diag = error.diag
     if error.sqlstate is None or diag.severity_nonlocalized != "ERROR":
         reason = diag.message_primary or str(error).partition("\n")[0]
-        return f"the connection to the endpoint has ended, maybe after a commit: run the undo again ({reason})"
+        return (
+            f"the connection to the endpoint has ended ({reason}), maybe after a commit: run the undo again,"
+            " but first check whether the rows of tables without a key have returned, because they would return twice"
+        )
     hint = "End the transactions that hold locks on these tables." if error.sqlstate == "55P03" else diag.message_hint
     parts = [f"{diag.message_primary}.".removeprefix("nothing was undone: "), diag.message_detail, hint]
     text = " ".join(filter(None, parts)).replace("\n", " ")

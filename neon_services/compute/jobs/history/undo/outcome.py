@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from neon_services.compute.jobs.history.undo.changes import counting
 from neon_services.compute.jobs.history.undo.conflicts import CHANGED, KEY_TAKEN, ORPHANED
 from neon_services.compute.jobs.history.undo.plan import Plan
-from neon_services.compute.jobs.history.undo.sequences import OF_COLUMN
+from neon_services.compute.jobs.history.undo.sequences import OF_COLUMN, is_behind
 from neon_services.compute.jobs.history.undo.target import Target
 from neon_services.compute.jobs.history.undo.text import literal
 from neon_services.protocols.row_history import Conflict, Report, RowChange, UndoneTable
@@ -40,8 +40,8 @@ async def count_changes(plan: Plan, ask: Ask) -> None:
         tables = f"ARRAY[{', '.join(map(literal, (target.table.label, *target.table.ancestors)))}]"
         for one in (one for one in target.fields.values() if one.has_default and not one.constant and one.base in _INTEGERS):
             last = f"(SELECT max({target.value('u.o', one)}) FROM {target.changes} u WHERE had)"
-            for (label,) in await ask(OF_COLUMN.format(last=last, tables=tables, name=literal(one.name))):
-                if label not in plan.sequences.restarted:
+            for (label,) in await ask(OF_COLUMN.format(tables=tables, name=literal(one.name))):
+                if label not in plan.sequences.restarted and await ask(f"SELECT {is_behind(label, last)}"):
                     plan.notes.append(f"sequence {label} is behind the rows that return: advance it with setval")
 
 
@@ -90,6 +90,18 @@ class Outcome:
             report.conflicts += await self._conflicts(self._targets[number], ask) if listed else []
             self._plan.notes += self._advice(self._targets[number])
             self._plan.notes += self._advice_on_children(self._targets[number])
+            self._plan.notes += self._advice_on_other_tables(self._targets[number])
+
+    def _advice_on_other_tables(self, target: Target) -> Iterator[str]:
+        others = [one for one in self._targets.values() if one is not target and one.counts.undone]
+        written = [one.table.label for one in others if one.counts.inserted or one.counts.updated]
+        if written and target.counts.deleted and self._reasons[target.number] - {CHANGED}:
+            yield (
+                f"if the skipped rows of {target.table.label} were moved to {', '.join(written[:5])}, they may now be in"
+                " neither place, because the undo recognizes only exact copies: the conflicts have their values"
+            )
+        if written and target.rules.switches and not self._plan.order.fire_triggers:
+            yield f"what the triggers of {target.table.label} wrote to other tables is undone, also for its skipped rows"
 
     def _advice_on_children(self, target: Target) -> Iterator[str]:
         """A row that an interrupted undo has restored, and that has changed since, looks like another row with its key."""
@@ -98,8 +110,8 @@ class Outcome:
             is_taken = any(KEY_TAKEN in self._reasons[one.number] for one in parents)
             if is_taken and target.at(key.child) and ORPHANED.format(key.parent.label) in self._reasons[target.number]:
                 yield (
-                    f"rows of {target.table.label} stay deleted, because other rows of {key.parent.label} have their parents'"
-                    f" keys: if those are the parents, as after an earlier run, undo again with --table {key.child.label}"
+                    f"rows of {target.table.label} are skipped, because other rows of {key.parent.label} have their parents'"
+                    f" keys: only if those are the parents, as after an earlier run, undo again with --table {key.child.label}"
                 )
 
     def _advice(self, target: Target) -> list[str]:

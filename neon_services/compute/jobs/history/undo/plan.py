@@ -76,6 +76,8 @@ class Plan:
             raise LeftOut("it has been dropped since")
         if now is None and await exists(self.present.admin, "WHERE to_regclass(%s) IS NOT NULL", old.label):
             raise LeftOut("a partitioned table or a view has its name now: rename that first")
+        if now is not None and not now.is_logged and not self.order.live:
+            raise LeftOut("it is unlogged now, so only its own endpoint can read it: use --apply")
         if now is not None and await self.present.read(f"SELECT 1 WHERE row_security_active({now.oid}::oid)"):
             raise LeftOut("it has row security now: name a role that this does not apply to")
         attributes = await attributes_of(self.present, now) if now else await self._bare(difference.before.past, old)
@@ -166,13 +168,24 @@ class Plan:
         self.targets.append(target)
         if target.is_dropped:
             admin = self.present.admin
-            self.notes.append(f"{label} returns with its rows only: no keys, defaults, indexes, policies or grants")
+            self.notes.append(f"{label} returns with its rows only: no keys, defaults, collations, indexes, policies or grants")
             self.notes += (f"{label} was a partition: attach it to {parent}" for parent in target.table.ancestors[:1])
             self.notes += (f"{label} inherited from {parent}: let it inherit again" for parent in target.table.parents[:1])
             target.lacks_schema = not await exists(admin, "FROM pg_namespace WHERE nspname = %s", target.table.schema)
         else:
             (target.pages,) = await column(self.present.admin, "SELECT pg_relation_size(%s::oid) / 8192", str(target.table.oid))
         return target
+
+    def leave_out(self, table: Table, why: str) -> None:
+        self.notes.append(f"{table.label} is not undone, because {why}")
+        self.left_out |= {table.oid, table.label}
+
+    def take_whole_rows(self, target: Target) -> None:
+        """A row may have got the key of another one, so a column that stayed would stay in the wrong row."""
+        target.has_new_keys = True
+        target.restored = [one for one in target.fields.values() if not one.generated]
+        if self.order.columns:
+            self.leave_out(target.table, "keys of its rows have changed, so it can be undone only by whole rows")
 
     def check_columns(self) -> None:
         """After all differences. Raises Objection."""
@@ -184,7 +197,7 @@ class Plan:
         halves = [one for one in self.targets if self.left_out & {one.table.oid, one.table.label}]
         self.lost_from = next((one.table.label for one in halves if one.counts.deleted), self.lost_from)
         self.targets = [one for one in self.targets if one.counts.total and one not in halves]
-        if self.order.except_columns and any(one.counts.deleted for one in self.targets):
+        if self.order.except_columns and any(one.counts.deleted or one.has_new_keys for one in self.targets):
             self.notes.append("the excepted columns stay only in updated rows: a deleted or moved row returns as it was")
         if self.order.columns:
             self.notes.append("only updates of the named columns are undone, so inserted and deleted rows stay as they are")
@@ -194,6 +207,11 @@ class Plan:
                 raise Objection(f"TimescaleDB cannot disable the triggers of {target.table.parents[0]}: use --fire-triggers")
             if target.counts.deleted and target.key is None:
                 self.notes.append(f"{label} has no key, so a second run would insert its rows again")
+            if target.has_reused_keys and target.counts.updated:
+                self.notes.append(
+                    f"{label} has got new rows with old keys, which count as updated: newer rows that refer to them will refer"
+                    " to the old rows"
+                )
             if target.counts.deleted and len(target.attributes) > len(target.fields):
                 self.notes.append(f"{label} has newer columns, in which a row that returns gets the default")
             for one in target.fields.values() if target.counts.deleted else target.updated:

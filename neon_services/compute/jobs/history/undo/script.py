@@ -4,6 +4,8 @@ import json
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 
+import psycopg
+
 from neon_services.compute.jobs.history.past import Objection
 from neon_services.compute.jobs.history.undo.changes import changes_of, image_columns
 from neon_services.compute.jobs.history.undo.conflicts import REFERRED, Decision
@@ -56,7 +58,14 @@ class Script:
             ]
             for at in range(0, len(images.versions), _ROWS_AT_ONCE):  # few, in case they are large
                 some = Images(images.name, images.side, images.versions[at : at + _ROWS_AT_ONCE])
-                for row in await images.side.past.read(some.query(columns)):
+                try:
+                    rows = await images.side.past.read(some.query(columns))
+                except (psycopg.errors.UntranslatableCharacter, psycopg.errors.CharacterNotInRepertoire) as error:
+                    raise Objection(
+                        f"{target.table.label} has damaged text, or text that a UTF-8 file cannot carry"
+                        f" ({error.diag.message_primary}): use --apply, or name the other tables"
+                    ) from None
+                for row in rows:
                     texts = list(row)
                     for place in queries:
                         texts[place] = (sent := texts[place]) and tsquery_text(bytes.fromhex(sent))
@@ -95,6 +104,8 @@ class Script:
         )
         await plan.present.read(f"SELECT {', '.join(settings)}, set_config('search_path', {SEARCH_PATH}, false)")
         await plan.present.read("RESET timezone")  # a check may depend on it, and the file runs with the role's
+        if (encoding := plan.present.admin.info.parameter_status("server_encoding") or "").startswith("EUC"):
+            plan.notes.append(f"some characters of {encoding} return from this UTF-8 file as equivalent ones: use --apply")
         await count_changes(plan, self._ask)
         outcome, step = Outcome(plan), None
         if plan.targets:

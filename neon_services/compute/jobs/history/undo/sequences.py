@@ -13,25 +13,31 @@ SELECT json_build_array(c.oid::bigint, relfilenode::bigint, c.oid::regclass::tex
 FROM pg_class c WHERE relkind = 'S' AND relpersistence = 'p'
 """
 #: The number before the next one, also if the sequence has given none since it was set.
-_LAST = """SELECT CASE WHEN last BETWEEN seqmin AND seqmax THEN last::bigint END
-FROM {} s, pg_sequence, CAST(last_value::numeric - seqincrement * (NOT is_called)::int AS numeric) last
-WHERE seqrelid = %s::oid"""
-#: Whether the sequence ``s`` has yet to give the number ``last``. Null if the role may not know.
-_IS_BEHIND = """CASE WHEN has_sequence_privilege(s.seqrelid, 'SELECT, USAGE') THEN last BETWEEN seqmin AND seqmax
-    AND coalesce((last::numeric - pg_catalog.pg_sequence_last_value(s.seqrelid)) * seqincrement > 0, true) END"""
-_ADVANCE = """IF NOT has_sequence_privilege({name}, 'UPDATE') THEN RAISE WARNING 'this role may not advance sequence %', {name};
-ELSE PERFORM pg_catalog.setval(s.seqrelid, last) FROM pg_sequence s, CAST({last} AS bigint) last
-  WHERE s.seqrelid = {name}::regclass AND {is_behind} IS NOT FALSE;
+_REACHED = """(SELECT last_value, is_called FROM {label}) s JOIN pg_sequence ON seqrelid = {name}::regclass,
+  CAST(last_value::numeric - seqincrement * (NOT is_called)::int AS numeric) reached"""
+_ADVANCE = """IF has_sequence_privilege({name}, 'UPDATE') AND has_sequence_privilege({name}, 'SELECT') THEN
+  PERFORM pg_catalog.setval(seqrelid, {last}) {is_behind};
+ELSE RAISE WARNING 'this role may not advance sequence %', {name};
 END IF;"""
 #: Those that a column owns or takes its default from, also by way of the partitioned table.
-OF_COLUMN = f"""
+OF_COLUMN = """
 SELECT (pg_catalog.pg_identify_object('pg_class'::regclass, s.seqrelid, 0)).identity
-FROM pg_sequence s, CAST({{last}} AS bigint) last WHERE {_IS_BEHIND} AND seqincrement > 0
+FROM pg_sequence s JOIN pg_class c ON c.oid = s.seqrelid
+WHERE has_sequence_privilege(s.seqrelid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE') AND seqincrement > 0
   AND s.seqrelid IN (SELECT pg_catalog.unnest(ARRAY[pg_catalog.pg_get_serial_sequence(own, attname)::regclass::oid, refobjid])
-    FROM pg_catalog.unnest({{tables}}) own JOIN pg_attribute ON (attrelid, attname) = (own::regclass, {{name}})
+    FROM pg_catalog.unnest({tables}) own JOIN pg_attribute ON (attrelid, attname) = (own::regclass, {name})
     LEFT JOIN pg_attrdef d ON (adrelid, adnum) = (attrelid, attnum)
     LEFT JOIN pg_depend ON (classid, objid) = (d.tableoid, d.oid))
 """
+
+
+def _reached(label: str) -> str:
+    return _REACHED.format(label=label, name=literal(label))
+
+
+def is_behind(label: str, last: str) -> str:
+    """The end of a query, which has a row if the sequence has yet to give the number ``last``."""
+    return f"FROM {_reached(label)} WHERE {last} BETWEEN seqmin AND seqmax AND ({last} - reached) * seqincrement > 0"
 
 
 class Sequences:
@@ -44,12 +50,13 @@ class Sequences:
         tables = {label for one in before.tables if one.is_among(names) for label in (one.label, *one.ancestors, *one.parents)}
         for oid, file, label, owner in await column(before.admin, _SEQUENCES):
             if files.get(oid, file) != file and (owner in tables or not names):
-                (last,) = await column(before.admin, _LAST.format(label.replace("%", "%%")), str(oid))
+                query = f"SELECT reached::bigint FROM {_reached(label)} WHERE reached BETWEEN seqmin AND seqmax"
+                lasts = await column(before.admin, query)
                 labels = await column(
                     present.admin, "SELECT seqrelid::regclass::text FROM pg_sequence WHERE seqrelid = %s::oid", str(oid)
                 )
-                if labels and last is not None:
-                    self.restarted.setdefault(labels[0], last)
+                if labels and lasts:
+                    self.restarted.setdefault(labels[0], lasts[0])
 
     def notes(self) -> Iterator[str]:
         for label, last in self.restarted.items():
@@ -57,5 +64,8 @@ class Sequences:
 
     def sql(self) -> str:
         """Empty if there is nothing to do."""
-        parts = [_ADVANCE.format(name=literal(name), last=last, is_behind=_IS_BEHIND) for name, last in self.restarted.items()]
+        parts = [
+            _ADVANCE.format(name=literal(label), last=last, is_behind=is_behind(label, str(last)))
+            for label, last in self.restarted.items()
+        ]
         return block("\n".join(["BEGIN", *parts, "END"])) if parts else ""

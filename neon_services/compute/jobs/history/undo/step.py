@@ -39,6 +39,7 @@ SETTINGS = {
 #: Users' triggers and checks need the session's search path, but Postgres's names must come first.
 SEARCH_PATH = "pg_catalog.concat_ws(', ', 'pg_catalog, pg_temp', nullif(pg_catalog.current_setting('search_path'), ''))"
 PLAN = "undo_plan (t int, n bigint, tid tid, action text, reason text, clashes text[])"
+_ENABLE = {"O": "ENABLE", "R": "ENABLE REPLICA", "A": "ENABLE ALWAYS"}
 _ROW_LOCKS_MAX = 10_000  # more would likely deadlock with the application, so the table is locked instead
 _WAITS_MS, _ATTEMPTS_BY_ROWS, _BATCH_WAITS_MS = (250, 250, 500, 500, 1000, 2000, 4000, 10_000), 3, (300, 300)
 #: Postgres aborts the transaction that finds a deadlock, and each looks for one after it has waited for a second. So the undo
@@ -148,10 +149,7 @@ class Step:
         labels = {one.number: literal(one.table.label) for one in targets}
         tables = ", ".join(labels.get(number, "NULL") for number in range(1, max(labels) + 1))
         disabling = (f"ALTER TABLE ONLY {label} DISABLE {one.kind} {quoted(one.name)};" for label, one in switches)
-        enabling = (
-            f"ALTER TABLE ONLY {label} ENABLE {'ALWAYS ' * one.is_always}{one.kind} {quoted(one.name)};"
-            for label, one in switches
-        )
+        enabling = (f"ALTER TABLE ONLY {label} {_ENABLE[one.firing]} {one.kind} {quoted(one.name)};" for label, one in switches)
         own = [f"ONLY {one.table.label}" for one in targets]
         locked = [name for one, name in zip(targets, own, strict=True) if self._locks_table(one)]
         neighbours = sorted({end.relation for end in self.decision.neighbours if end.is_lockable})

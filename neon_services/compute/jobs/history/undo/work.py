@@ -36,8 +36,7 @@ async def add_run(
         except LeftOut as why:
             plan.notes += await measure(difference, progress)
             if difference.count or difference.gap:
-                plan.notes.append(f"{difference.table.label} is not undone, because {why}")
-                plan.left_out |= {difference.table.oid, difference.table.label}
+                plan.leave_out(difference.table, str(why))
             if difference.result.deleted or (difference.gap and difference.most_deleted):
                 plan.lost_from = difference.table.label
     plan.notes += _omitted_children([target for _, target, _ in chosen], sides[1], pages, plan.order.tables)
@@ -45,6 +44,10 @@ async def add_run(
         await past.read(PREPARING)
     for difference, target, fields in chosen:
         await sink.add(target, fields, run, images_of(difference, progress))
+        if difference.has_new_keys:
+            plan.take_whole_rows(target)
     if not plan.order.columns:
         await plan.sequences.add(*sides, plan.present, plan.order.tables)
+    for difference, target, _ in chosen if plan.sequences.restarted else ():
+        target.has_reused_keys |= difference.most_deleted > 0 and any(one.has_default for one in target.key_fields)
     return differences
