@@ -23,10 +23,12 @@ from neon_services.local.processes import make_directory
 from tests import seeds
 from tests.suites.sources import fetch_tests
 from tests.support.api_support import ApiProject
+from tests.support.cluster import installed_major
 from tests.support.control_plane_support import running_whole
 from tests.support.row_history import ask
 
 _DATABASE = "regression"
+_UNDOS_OF_A_CLUSTER = 800  # each starts two or three computes, and a host can start 3,000 in an hour
 _ASKED, _STEP = b"***(press return to proceed", b"***(Single step mode"
 _WRITES = re.compile(rb"(?is)\s*(begin|start|insert|update|delete|merge|truncate|copy .* from|with .*(insert|update|delete)\s)")
 _INSERT = re.compile(rb"(?i)\s*insert\s+into\s+([\w.]+)[^;]*\bvalues\b(?![^;]*conflict)")
@@ -63,7 +65,7 @@ def _digests(session, labels):
 
 class Judge:
     def __init__(self, project):
-        self._project, self.verdicts, self.faults, self.transactions = project, Counter(), [], 0
+        self._project, self.verdicts, self.transactions = project, Counter(), 0
         self._session = project.connect("root", database=_DATABASE)
         self._session.prepare_threshold = None
 
@@ -105,7 +107,6 @@ class Judge:
         if verdict != "equal":
             reasons = {one["reason"] for one in report["conflicts"]} or report["notes"] if is_fine else ""
             print(f"{verdict}, {'trial' if is_trial else 'file'}: {what} {reasons}", flush=True)
-        self.faults += [] if is_fine else [what]
 
     def _verdict(self, report, changed, is_trial):
         if is_trial:
@@ -160,12 +161,8 @@ def run_test(project, judge, script, environment, is_chosen):
         judge.end(what)
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--share", type=float, default=1, help="of the transactions, chosen by NEON_SEED")
-    parser.add_argument("tests", nargs="*", help="judge only these, and run the earlier ones for their tables")
-    parser.add_argument("--first", metavar="TEST", help="judge this one and all later ones")
-    arguments, choose = parser.parse_args(), random.Random(seeds.current())
+def judge_some(judged, is_chosen, totals):
+    """Judge these tests on a new cluster, and run the earlier ones for their tables. Returns those that are left."""
     with running_whole("undo-regress") as whole, tempfile.TemporaryDirectory() as scratch:
         source, project = fetch_tests(whole.major) / "regress", ApiProject(whole)
         project.add_role("root", superuser=True)
@@ -174,15 +171,36 @@ def main():
         make_directory(Path(scratch, "results"))
         environment = os.environ | {"PG_ABS_SRCDIR": str(source), "PG_LIBDIR": str(source), "PG_ABS_BUILDDIR": scratch}
         environment |= {"PG_DLSUFFIX": ".so", "PGDATESTYLE": "Postgres, MDY", "PGTZ": "PST8PDT"}
-        names = " ".join(re.findall(r"(?m)^test: (.*)", (source / "parallel_schedule").read_text())).split()
-        judge = Judge(project)
-        judged = names[names.index(arguments.first) :] if arguments.first else arguments.tests or names
-        for name in names[: max(map(names.index, judged)) + 1]:
-            share = arguments.share * (name in judged)
-            run_test(project, judge, source / f"sql/{name}.sql", environment, lambda share=share: choose.random() < share)
-            print(f"{name}: {judge.transactions} {dict(judge.verdicts)}", file=sys.stderr, flush=True)
-    print(f"{judge.transactions} transactions in these undos: {dict(judge.verdicts)}")
-    sys.exit(bool(judge.faults) or not judge.verdicts["equal"])
+        judge, left = Judge(project), list(judged)
+        for name in _schedule():
+            if not left or judge.verdicts.total() > _UNDOS_OF_A_CLUSTER:
+                break
+            run_test(project, judge, source / f"sql/{name}.sql", environment, is_chosen if name in left else bool)
+            if name in left:
+                left.remove(name)
+                print(f"{name}: {judge.transactions} {dict(judge.verdicts)}", file=sys.stderr, flush=True)
+    totals.update(judge.verdicts, transactions=judge.transactions)
+    return left
+
+
+def _schedule():
+    schedule = fetch_tests(installed_major()) / "regress/parallel_schedule"
+    return " ".join(re.findall(r"(?m)^test: (.*)", schedule.read_text())).split()
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--share", type=float, default=1, help="of the transactions, chosen by NEON_SEED")
+    parser.add_argument("tests", nargs="*", help="judge only these, and run the earlier ones for their tables")
+    parser.add_argument("--first", metavar="TEST", help="judge this one and all later ones")
+    arguments, choose, names, totals = parser.parse_args(), random.Random(seeds.current()), _schedule(), Counter()
+    if unknown := {*arguments.tests, arguments.first or names[0]}.difference(names):
+        parser.error(f"the suite has no test {min(unknown)}")
+    left = names[names.index(arguments.first) :] if arguments.first else arguments.tests or names
+    while left:
+        left = judge_some(dict.fromkeys(left), lambda: choose.random() < arguments.share, totals)
+    print(f"{totals.pop('transactions')} transactions in these undos: {dict(totals)}")
+    sys.exit(bool(totals["wrong"]) or not totals["equal"])
 
 
 if __name__ == "__main__":
