@@ -37,7 +37,7 @@ DEBIAN_13, FLOATING_ADDRESS, MESH, MANY_CORES = "Debian 13", "floating address",
 STANDBY, KEPT_SESSIONS = "standby", "keep_sessions"
 _NETWORK = (FLOATING_ADDRESS, MESH)
 _ENDPOINT = (STANDBY, KEPT_SESSIONS)
-_ALL_BUT_MESH = (DEBIAN_13, FLOATING_ADDRESS, MANY_CORES, *_ENDPOINT)
+_SERVERS_AND_ENDPOINT = (DEBIAN_13, FLOATING_ADDRESS, MANY_CORES, *_ENDPOINT)
 
 
 @dataclass(frozen=True)
@@ -48,6 +48,7 @@ class Deviation:
     twin: str  #: the parts in tests/shards, or the tests, that run the same code with those parts of the profile
 
 
+#: Each entry says where, without what, and why. A story has its own name here, but a twin has that of its part in tests/shards.
 DEVIATIONS = [
     Deviation(
         "suites differential aging",
@@ -82,7 +83,7 @@ DEVIATIONS = [
     Deviation(
         "simulation",
         (DEBIAN_13, *_NETWORK, KEPT_SESSIONS),
-        "The simulations have no Postgres, relay or ARP. Only that of failover has standbys, and elects an address's holder.",
+        "The simulations have no Postgres, relay or ARP. Only the simulation of failover has standbys and an election.",
         twin="story-from-0.5.0",
     ),
     Deviation(
@@ -126,7 +127,7 @@ DEVIATIONS = [
     ),
     Deviation(
         "story:from-0-1-0 story:from-0-2-0 story:from-0-3-0 story:from-0-4-0",
-        _ALL_BUT_MESH,
+        _SERVERS_AND_ENDPOINT,
         "The inventory is one that the release accepted, and it had no kept sessions.",
         twin="story-from-0.5.0",
     ),
@@ -138,7 +139,7 @@ DEVIATIONS = [
     ),
     Deviation(
         "story:debian story:majors",
-        _ALL_BUT_MESH,
+        _SERVERS_AND_ENDPOINT,
         "They begin on Debian 12: to upgrade it, or because they need other builds of Postgres, which are made for Debian 12.",
         twin="story-from-0.5.0",
     ),
@@ -168,14 +169,14 @@ DEVIATIONS = [
     ),
     Deviation(
         "story:first-cluster",
-        _ALL_BUT_MESH,
+        _SERVERS_AND_ENDPOINT,
         "It runs `make cluster` with the lab's own inventory, as a new user does.",
         twin="story-three-servers",
     ),
     Deviation(
         "story:real-kernel",
         (FLOATING_ADDRESS, MANY_CORES, *_ENDPOINT),
-        "Its one emulated server has no CPU time for more, and it measures an endpoint that must stay there.",
+        "Its one emulated server has no CPU time for more, and a failover would move the measured endpoint off that server.",
         twin="story-three-servers",
     ),
 ]

@@ -13,6 +13,7 @@ import select
 import signal
 import subprocess
 import sys
+import textwrap
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -173,11 +174,12 @@ def report(gate: Gate) -> bool:
     """Print the table and the verdict. Return whether the commit may be released."""
     for heading, parts in (("the gate", gate.fixed), ("the rotation", gate.rotating)):
         print(f"== {heading}: {len(parts)} parts, {core_minutes(parts, gate.results)} core-minutes")
+        print(f"{'part':30} result {'commit':12} {'end (UTC)':17} seconds, with ~ for an estimate")
         print(*(results.line(part.name, gate.results[part.name]) for part in parts), sep="\n")
     objections = gate.objections()
     print(f"== {gate.commit} {'may not be released' if objections else 'may be released'}")
     for reason, names in objections.items():
-        print(f"These parts {reason}: {' '.join(names)}")
+        print(textwrap.fill(f"These parts {reason}: {' '.join(names)}", 128, subsequent_indent="  ", break_on_hyphens=False))
     return not objections
 
 
@@ -225,8 +227,7 @@ def carry_out(gate: Gate, words: Sequence[str]) -> bool:
 def main() -> int:
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    (REPOSITORY / "build").mkdir(exist_ok=True)
-    with (REPOSITORY / "build/gate.lock").open("w") as lock:
+    with Path(__file__).open() as lock:
         try:
             if "--list" not in sys.argv:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
