@@ -45,7 +45,7 @@ def main() -> int:
     parser.add_argument("--repeats", type=int, default=50, help="of each unit test that depends on timing (%(default)s)")
     arguments = parser.parse_args()
     if min(arguments.rounds, arguments.repeats) < 0 or not (arguments.rounds or arguments.repeats):
-        parser.error("--rounds and --repeats (ROUNDS= and REPEATS= of make) take numbers from 0, and one of them must be above 0")
+        parser.error("--rounds and --repeats (ROUNDS= and REPEATS=) take numbers from 0, and one of them must be above 0")
     parts = []
     if arguments.repeats:
         repeating = [f"--repeat-timed={arguments.repeats}", "-n", str(_REPEATING_WORKERS), *_UNIT]

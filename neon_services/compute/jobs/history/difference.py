@@ -104,6 +104,7 @@ class Difference:
         self.gap = ""  #: why changed rows may be missing
         self.most_updated = self.most_deleted = self.most_rekeyed = math.inf  #: by the WAL
         self.has_new_keys = False  #: an undo has seen a row whose key an update has changed
+        self.lost_keys = 0  #: then, the rows that are gone or have another key
         self.is_measured = False
         self.has_one_file = False  #: with the same columns, so a row changes only with its page
         self.blocks: np.ndarray | None = None  #: those that can differ, if that is known

@@ -32,7 +32,7 @@ def families_with_moves(targets: list[Target]) -> dict[str, list[Target]]:
     for label, members in families.items():
         left, entered = [one for one in members if one.counts.deleted], [one for one in members if one.counts.inserted]
         may_have_moved = left and entered and (len({one.number for one in left + entered}) > 1 or left[0].unpaired_updates)
-        if may_have_moved or any(one.has_new_keys for one in members):
+        if may_have_moved or any(one.has_exchanged_keys for one in members):
             found[label] = members
     return found
 
@@ -244,7 +244,9 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         """A key is handed over if it stays in the table, but may then belong to another row."""
         found = []
         for target in (one for one in self.targets if one.at(end)):
-            changes_hands = with_handed_over and target.has_new_keys and not set(target.at(end)).isdisjoint(target.key_fields)
+            changes_hands = (
+                with_handed_over and target.has_exchanged_keys and not set(target.at(end)).isdisjoint(target.key_fields)
+            )
             if rows := self._leaving(target, self._columns(target, end), all_leave=changes_hands):
                 self._present_used[target.number].update(target.at(end))
                 keys = "".join(f", u.p{one.number} AS k{at}" for at, one in enumerate(target.at(end)))

@@ -54,11 +54,12 @@ async def _keys(side: Side, key: list[str], versions: np.ndarray) -> np.ndarray:
     return np.frombuffer(bytes.fromhex(found or ""), np.int64)
 
 
-async def _has_new_keys(difference: Difference, versions: np.ndarray) -> bool:
+async def _follow_keys(difference: Difference, versions: np.ndarray, size_after: int) -> None:
     """The WAL cannot tell an update of the key from one of another unique column, or of a row that was locked before."""
-    sides = (difference.before, difference.after)
-    old, new = await asyncio.gather(*(_keys(side, difference.result.key, versions) for side in sides))
-    return bool(((new != 0) & (new != old)).any())
+    sides, left = (difference.before, difference.after), versions.compress(versions["block"] < size_after)
+    old, new = await asyncio.gather(*(_keys(side, difference.result.key, left) for side in sides))
+    difference.has_new_keys |= bool(((new != 0) & (new != old)).any())
+    difference.lost_keys += len(versions) - int((new == old).sum())
 
 
 async def _versions(side: Side, blocks: np.ndarray) -> np.ndarray:
@@ -87,8 +88,8 @@ async def images_of(difference: Difference, progress: Callable[[str], None]) -> 
                 difference.own(one.compress(np.isin(these, others, assume_unique=True, invert=True)))
                 for one, these, others in ((old, olds, news), (new, news, olds))
             )
-            if difference.most_rekeyed and difference.result.key and len(old) and not difference.has_new_keys:
-                difference.has_new_keys = await _has_new_keys(difference, old.compress(old["block"] < sizes[1]))
+            if difference.most_rekeyed and difference.result.key and len(old):
+                await _follow_keys(difference, old, sizes[1])
         for (name, side), versions in zip(sides.items(), (old, new), strict=True):
             if len(versions):
                 yield Images(name, side, versions)

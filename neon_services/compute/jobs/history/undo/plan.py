@@ -180,9 +180,9 @@ class Plan:
         self.notes.append(f"{table.label} is not undone, because {why}")
         self.left_out |= {table.oid, table.label}
 
-    def take_whole_rows(self, target: Target) -> None:
+    def take_whole_rows(self, target: Target, lost_keys: int) -> None:
         """A row may have got the key of another one, so a column that stayed would stay in the wrong row."""
-        target.has_new_keys = True
+        target.lost_keys += lost_keys
         target.restored = [one for one in target.fields.values() if not one.generated]
         if self.order.columns:
             self.leave_out(target.table, "keys of its rows have changed, so it can be undone only by whole rows")
@@ -197,7 +197,7 @@ class Plan:
         halves = [one for one in self.targets if self.left_out & {one.table.oid, one.table.label}]
         self.lost_from = next((one.table.label for one in halves if one.counts.deleted), self.lost_from)
         self.targets = [one for one in self.targets if one.counts.total and one not in halves]
-        if self.order.except_columns and any(one.counts.deleted or one.has_new_keys for one in self.targets):
+        if self.order.except_columns and any(one.counts.deleted or one.lost_keys for one in self.targets):
             self.notes.append("the excepted columns stay only in updated rows: a deleted or moved row returns as it was")
         if self.order.columns:
             self.notes.append("only updates of the named columns are undone, so inserted and deleted rows stay as they are")

@@ -58,7 +58,7 @@ class Target:
     types: dict[int, UserType] = field(default_factory=dict)
     runs: int = 0  #: with images
     unpaired_updates: float = 0  #: at most so many show as a deleted and an inserted row
-    has_new_keys: bool = False  #: an update has changed the key of a row
+    lost_keys: int = 0  #: if an update has changed a key, the rows that are gone or have another key
     has_reused_keys: bool = False  #: the mistake has deleted rows, and restarted a sequence that may give their keys
     counts: UndoneTable = field(default_factory=lambda: UndoneTable(""))
     pages: int = 0
@@ -72,9 +72,14 @@ class Target:
         return f"undo_images_{self.number}"
 
     @property
+    def has_exchanged_keys(self) -> bool:
+        """A row that has lost its key counts as deleted, unless another row has got that key."""
+        return self.counts.deleted < self.lost_keys
+
+    @property
     def may_pair_strangers(self) -> bool:
         """Whether an old and a new row with the same key need not be the same row."""
-        return self.has_new_keys or self.has_reused_keys
+        return self.has_exchanged_keys or self.has_reused_keys
 
     @property
     def is_packed(self) -> bool:

@@ -45,7 +45,7 @@ async def add_run(
     for difference, target, fields in chosen:
         await sink.add(target, fields, run, images_of(difference, progress))
         if difference.has_new_keys:
-            plan.take_whole_rows(target)
+            plan.take_whole_rows(target, difference.lost_keys)
     if not plan.order.columns:
         await plan.sequences.add(*sides, plan.present, plan.order.tables)
     for difference, target, _ in chosen if plan.sequences.restarted else ():
