@@ -92,19 +92,22 @@ def _stalling(before: Collection[int]) -> Iterator[Iterator[int]]:
 
 
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
-    """Every run is reported, so one failure fails the test, and ends its repetition."""
+    """One failure ends the repetition. Only the last run is reported, because pytest keeps all reports with their output."""
     if (times := item.config.getoption("repeat_timed")) is None:
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     with _watching() as used, _stalling(()) as numbers:
-        reports = runtestprotocol(item, nextitem=nextitem)
+        reports = runtestprotocol(item, log=False, nextitem=nextitem)
     callbacks, chance = next(numbers), random.Random(f"{seeds.current()} {item.nodeid}")
     for left in reversed(range(times - 1 if used else 0)):
         if any(report.failed for report in reports):
             break
+        item._report_sections.clear()
         # With the file as the next item, pytest tears down only the test's own fixtures.
         with _stalling(chance.sample(range(callbacks), min(callbacks, _STALLS))):
-            reports = runtestprotocol(item, nextitem=item.parent if left else nextitem)  # type: ignore[arg-type]
+            reports = runtestprotocol(item, log=False, nextitem=item.parent if left else nextitem)  # type: ignore[arg-type]
     item.session._setupstate.teardown_exact(nextitem)  # a failure has skipped the last run, which does that
+    for report in reports:
+        item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     return True

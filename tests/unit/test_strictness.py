@@ -199,7 +199,7 @@ def test_make_flaky_repeats_only_tests_that_depend_on_timing_and_fails_for_one_b
     options = "-p tests.flaky.plugin --repeat-timed=9"
     done = run_pytest(tmp_path, _DEPEND_ON_TIMING, PYTEST_ADDOPTS=options)
     assert Counter(re.findall(r"<(\w+)>", done.stdout)) == {"plain": 1, "thread": 9, "collector": 9, "deadline": 9, "luck": 4}
-    assert done.returncode == 1 and "1 failed, 31 passed" in done.stdout
+    assert done.returncode == 1 and "1 failed, 4 passed" in done.stdout
 
 
 def test_make_flaky_stalls_the_event_loop_in_a_repetition(tmp_path: Path) -> None:
