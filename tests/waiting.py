@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import select
 import time
 import urllib.error
 from collections.abc import Callable
@@ -71,3 +72,10 @@ def is_running(pid: int) -> bool:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):
         return False
+
+
+def is_ready(file: Any, events: int = select.POLLIN, timeout: float = 0) -> bool:
+    """select() refuses descriptors from 1,024 on, which a worker reaches after enough tests."""
+    poll = select.poll()
+    poll.register(file, events)
+    return bool(poll.poll(1000 * timeout))

@@ -9,6 +9,7 @@ import socket
 import pytest
 
 from neon_services.proxy.accepting import clients, ignore_new_clients
+from tests.waiting import is_ready
 
 _NOBODY = 65534
 
@@ -28,9 +29,9 @@ async def test_an_unprivileged_proxy_neither_accepts_nor_refuses_new_clients(hos
             late.connect_ex(address)
             with (await anext(clients(listener)))[0] as accepted:
                 early.sendall(b"query")
-                assert select.select([accepted], [], [], 30)[0]
+                assert is_ready(accepted, timeout=30)
             # On loopback, a handshake or a refusal would be complete by now.
-            assert select.select([listener], [late], [], 0) == ([], [], [])
+            assert not is_ready(listener) and not is_ready(late, select.POLLOUT)
 
 
 async def test_a_kernel_without_that_option_still_gets_its_clients(monkeypatch):

@@ -15,12 +15,12 @@ from neon_services.proxy.relay import Opening
 from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
 from tests.unit.proxy.support import accepted, on_uvloop
 from tests.unit.proxy.tcp.sessions import Session
-from tests.waiting import eventually
+from tests.waiting import eventually, is_ready
 
 
 def writable(end: socket.socket) -> bool:
     """Whether more can be sent."""
-    return bool(select.select([], [end], [], 0)[1])
+    return is_ready(end, select.POLLOUT)
 
 
 @on_uvloop

@@ -105,7 +105,9 @@ class Leader:
             self.received += data
 
     async def answer(self) -> AppendResponse:
-        return parse_append_response(memoryview((await self.messages(1))[0]))
+        (body,) = await self.messages(1)
+        assert body.startswith(b"a"), f"the safekeeper has sent {body!r}"
+        return parse_append_response(memoryview(body))
 
     async def append(self, wal: WalMaker, begin: int, end: int, commit: int = START, term: int = 1) -> AppendResponse:
         await self.send(framed(wal, begin, end, commit, term))

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import errno
-import select
 import threading
 
 import pytest
@@ -12,6 +11,7 @@ from neon_services.lanes.structures import WRITER, function_address
 from tests.unit.safekeeper.small_segments import SEGMENT, START
 from tests.unit.safekeeper.streams.leaders import framed, on_disk, run, several_leaders
 from tests.unit.safekeeper.walmaker import WalMaker
+from tests.waiting import is_ready
 
 TIMELINES = 32
 
@@ -22,7 +22,7 @@ def test_no_sync_waits_for_another_and_a_failure_stays_with_its_timeline(tmp_pat
     def writer_of(leader, *, fails):
         def write(*arguments):
             together.wait(30)  # syncs that take turns would never meet here
-            answered_early.extend(select.select([leader.socket], [], [], 0)[0])
+            answered_early.append(is_ready(leader.socket))
             return errno.EIO if fails else leader.lane._write(*arguments)
 
         return WRITER(write)
@@ -42,6 +42,6 @@ def test_no_sync_waits_for_another_and_a_failure_stays_with_its_timeline(tmp_pat
             with pytest.raises(ConnectionResetError):
                 await failing.messages(2)  # an error, and the end
             assert failing.timeline.store.flush_lsn == first
-        assert not together.broken and not answered_early
+        assert not together.broken and not any(answered_early)
 
     run(scenario())
