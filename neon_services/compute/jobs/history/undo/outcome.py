@@ -41,7 +41,7 @@ async def count_changes(plan: Plan, ask: Ask) -> None:
         for one in (one for one in target.fields.values() if one.has_default and not one.constant and one.base in _INTEGERS):
             last = f"(SELECT max({target.value('u.o', one)}) FROM {target.changes} u WHERE had)"
             for (label,) in await ask(OF_COLUMN.format(tables=tables, name=literal(one.name))):
-                if label not in plan.sequences.restarted and await ask(f"SELECT {is_behind(label, last)}"):
+                if label and label not in plan.sequences.restarted and await ask(f"SELECT {is_behind(label, last)}"):
                     plan.notes.append(f"sequence {label} is behind the rows that return: advance it with setval")
 
 
