@@ -1,7 +1,7 @@
 """The fault profiles of the simulation: what breaks in one schedule, and how often."""
 
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from neon_services.consensus.acceptor import FlushWal, InitializeWal, PersistState, TruncateWal, WriteWal
@@ -48,6 +48,12 @@ class Profile:
     def draw(cls, rng: random.Random) -> "Profile":
         """Choose any profile."""
         return cls._choose(rng, real=rng.random() < REAL_SHARE)
+
+    @classmethod
+    def wrapping(cls, rng: random.Random) -> "Profile":
+        """Much WAL, a fast network and few faults, so that the proposer's ring wraps around many times."""
+        calm = cls._mixed(rng, 3, reconfigure=False, real=False)
+        return replace(calm, delay_us=(100, 2000), gap_us=300_000, write_gap_us=3000, chunk=400)
 
     @classmethod
     def storage(cls, rng: random.Random) -> "Profile":

@@ -44,6 +44,7 @@ PROFILES: dict[str, Callable[[Random], Any]] = {
     "moving": Profile.moving,
     "contested": Profile.contested,
     "storage": Profile.storage,
+    "wrapping": Profile.wrapping,
     "page_store": PageStoreProfile.draw,
     "control_plane": ControlPlaneProfile.draw,
 }
@@ -115,7 +116,7 @@ _C_CODE: list[tuple[str, int, str]] = [
     ("AcknowledgesAllInFlight", 20, "any"),
     ("TruncatesAtTheCommit", 20, "any"),
     ("SendsWhatTheRingForgot", 50, "any"),
-    ("WrapsTooEarly", 50, "any"),
+    ("WrapsTooEarly", 50, "wrapping"),
 ]
 
 PLANTED: tuple[Planted, ...] = (
