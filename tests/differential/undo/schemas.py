@@ -138,7 +138,9 @@ class Generator:
             "truncate": f"truncate {name} cascade; alter sequence counter restart with 1",
             "archive": f"with moved as (delete from {name} where {where} returning *)"
             f" insert into archive{name} select nextval('archive{name}_serial_seq'), * from moved",
-            "swap": f"update {name} set id = -id where id <= {ROWS}; update {name} set id = {ROWS + 1} + id where id < 0",
+            # An even ID stays even, because the judge takes a table and its inheritance child for one.
+            "swap": f"update {name} set id = -id where id <= {ROWS};"
+            f" update {name} set id = {ROWS} + id + 2 * (id % 2 = 0)::int where id < 0",
         }
         (kind,) = choose.choices(list(kinds), [8, 3, 2, 4, 2, 1, 1, 1, 2, 4, 2])
         return kind, kinds[kind]
