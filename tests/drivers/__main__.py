@@ -75,7 +75,9 @@ def _psycopg(server: Server, source: Path) -> Failures:
 def _asyncpg(server: Server, source: Path) -> Failures:
     shutil.rmtree(source / "asyncpg")
     for path in source.glob("tests/*.py"):  # still well below the 10 s that its cancelled statements would sleep
-        path.write_text(re.sub(r"(?m)^MAX_RUNTIME = .*", "MAX_RUNTIME = 5", path.read_text()))
+        text = re.sub(r"(?m)^MAX_RUNTIME = .*", "MAX_RUNTIME = 5", path.read_text())
+        # That test allows a new login 0.1 s. What it checks would block for ever.
+        path.write_text(re.sub(r"(?s)(def test_pool_remote_close.*?timeout=)0\.1", r"\g<1>5", text))
     # Those race the pool's own timers against sleeps of a few tenths of a second, and also fail on a busy stock server.
     return _pytest(server, source, "--ignore=tests/test__sourcecode.py -k 'not inactive' tests")
 
