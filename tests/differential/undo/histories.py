@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import psycopg
+from psycopg import errors
 from psycopg.conninfo import make_conninfo
 
 from tests import seeds
@@ -132,8 +133,8 @@ class Round:
                     table, key = choose.choice(keys)
                     try:
                         hits[table, key] += session.execute(f"update {table} set hits = hits + 1 where id = {key}").rowcount
-                    except (psycopg.IntegrityError, psycopg.errors.DeadlockDetected):  # a newer constraint is not valid
-                        continue
+                    except (errors.CheckViolation, errors.ForeignKeyViolation, errors.DeadlockDetected):
+                        continue  # old rows need not satisfy a constraint that was added as NOT VALID
 
         with ThreadPoolExecutor(1) as application:
             working = application.submit(work if is_on and keys else stop.wait)

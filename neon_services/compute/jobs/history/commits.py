@@ -25,9 +25,10 @@ COUNTS = ("inserted", "updated", "deleted")
 DROPPED, PARTIAL = 2**32 - 1, 2**32 - 2
 _COMMIT = [("xid", "<u4"), ("lsn", "<u8"), ("end_lsn", "<u8"), ("time_us", "<i8")]
 _SUMS = (*COUNTS, "rekeyed")  # the last are the updates that may have changed a key
-#: ``slots`` has a bit for each line pointer of the page, of which there are at most 291.
-WRITE = np.dtype([*_COMMIT, ("file", "<u4"), ("block", "<u4"), *((name, "<i8") for name in _SUMS), ("slots", "<u8", 5)])
-#: How finely the writes are told apart.
+#: ``pages`` has a bit for each of the 64 pages from ``block`` on. ``slots`` has one for each of a page's 291 line pointers.
+_BITS = [("pages", "<u8"), ("slots", "<u8", 5)]
+WRITE = np.dtype([*_COMMIT, ("file", "<u4"), ("block", "<u4"), *((name, "<i8") for name in _SUMS), *_BITS])
+#: How finely the writes are told apart. A row stands for a whole file, for up to 64 pages, or for one page.
 Detail = Literal["files", "blocks", "slots"]
 
 _OPERATION, _INSERT, _DELETE, _UPDATE, _HOT_UPDATE, _MULTI_INSERT = 0x70, 0x00, 0x10, 0x20, 0x40, 0x50
@@ -45,13 +46,20 @@ def summed(writes: np.ndarray, *keys: str) -> np.ndarray:
     sums = writes.take(starts)
     for name in _SUMS:
         sums[name] = np.add.reduceat(writes[name], starts)
-    if writes["slots"].any():
-        sums["slots"] = np.bitwise_or.reduceat(writes["slots"], starts)
+    for name in ("pages", "slots"):
+        if writes[name].any():
+            sums[name] = np.bitwise_or.reduceat(writes[name], starts)
     return sums
 
 
+def page_numbers(writes: np.ndarray) -> np.ndarray:
+    """Each page of these writes as file << 32 | block, in their order."""
+    rows, offsets = np.unpackbits(writes["pages"].copy().view(np.uint8), bitorder="little").reshape(-1, 64).nonzero()
+    return np.asarray((writes["file"].astype(np.uint64) << np.uint64(32) | writes["block"])[rows] + offsets.astype(np.uint64))
+
+
 def _marks(marks: list[tuple[int, int, int]]) -> np.ndarray:
-    return np.array([(xid, 0, 0, 0, file, mark, 0, 0, 0, 0, 0) for xid, file, mark in marks], WRITE)
+    return np.array([(xid, 0, 0, 0, file, mark, 0, 0, 0, 0, 1, 0) for xid, file, mark in marks], WRITE)
 
 
 def _heap_writes(batch: WalBatch, database: int, detail: Detail) -> np.ndarray:
@@ -62,7 +70,10 @@ def _heap_writes(batch: WalBatch, database: int, detail: Detail) -> np.ndarray:
     wanted &= (refs["db"] == database) & (refs["fork"] == 0)
     refs, operation, is_multi = refs.compress(wanted), operation[wanted], is_multi[wanted]
     writes, records = np.zeros(len(refs), WRITE), batch.records.take(refs["rec"])
-    writes["xid"], writes["file"], writes["block"] = records["xid"], refs["rel"], refs["blk"] * (detail != "files")
+    writes["xid"], writes["file"] = records["xid"], refs["rel"]
+    if detail != "files":
+        offsets = refs["blk"] % (64 if detail == "blocks" else 1)
+        writes["block"], writes["pages"] = refs["blk"] - offsets, np.uint64(1) << offsets.astype(np.uint64)
     writes["inserted"], writes["deleted"] = operation == _INSERT, operation == _DELETE
     writes["updated"] = np.isin(operation, (_UPDATE, _HOT_UPDATE)) & (refs["block_id"] == 0)
     blob, main = np.frombuffer(batch.blob, np.uint8), records["blob_off"].astype(np.int64) + 8 + records["main_off"]

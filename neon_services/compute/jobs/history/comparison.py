@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 import numpy as np
 import psycopg
 
-from neon_services.compute.jobs.history.commits import PARTIAL, summed
+from neon_services.compute.jobs.history.commits import PARTIAL, page_numbers, summed
 from neon_services.compute.jobs.history.difference import Difference, Side, TooLarge
 from neon_services.compute.jobs.history.listing import STATISTICS
 from neon_services.compute.jobs.history.past import Objection, Past, Progress, Table
@@ -28,10 +28,6 @@ _OBJECTS = {
     "pg_sequence": "sequences",
     "pg_trigger": "triggers",
 }
-
-
-def page_numbers(writes: np.ndarray) -> np.ndarray:
-    return np.asarray(writes["file"].astype(np.uint64) << np.uint64(32) | writes["block"])
 
 
 class Pages:

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from neon_services.compute.jobs.history.commits import PARTIAL
-from neon_services.compute.jobs.history.comparison import Pages, page_numbers
+from neon_services.compute.jobs.history.commits import PARTIAL, page_numbers
+from neon_services.compute.jobs.history.comparison import Pages
 
 
 @dataclass(slots=True)

@@ -32,7 +32,9 @@ SETTINGS = {
     "synchronous_commit": "on",
     "client_min_messages": "notice",
     "jit": "off",
-    "work_mem": "32MB",
+    # A million rows already fill these, so a larger undo needs no more memory.
+    "work_mem": "16MB",
+    "maintenance_work_mem": "16MB",
     **dict.fromkeys(("enable_hashjoin", "enable_indexscan", "enable_seqscan", "enable_tidscan"), "on"),
     "neon.event_triggers": "off",
 }
