@@ -8,6 +8,8 @@ merged, so that n rows cost O(n log n) in all and a lookup visits O(log n) runs.
 as it is while it is short.
 """
 
+import mmap
+
 import numpy as np
 
 from neon_services.ground.errors import invariant
@@ -28,12 +30,20 @@ from neon_services.pageserver.layers.values import (
 
 _TAIL_ROWS_MAX = 2048  # a longer tail is sorted into a run before a lookup
 _TAIL_KEYS_MAX = 8  # more keys than this are not searched row by row in the tail
+_MANY_ROWS = 1 << 16  # then copying the columns would hold up ingest, whereas capacity takes no memory until it is used
 _ROW_BYTES = 57  # 41 of the columns, 16 of the index
 KEPT_BYTES_MIN = 1 << 19  #: immutable data of this size becomes a segment without a copy
 _SEGMENT_BYTES_MIN = 1 << 20
 _SEGMENT_BYTES_MAX = 16 << 20
 _SEGMENT_SHIFT = np.uint64(32)
 _SEGMENT_MASK = np.uint64(0xFFFF_FFFF)
+
+
+def _room(rows: int, dtype: np.dtype) -> np.ndarray:
+    """For a large array numpy would ask for huge pages, and the first write to one can stall the event loop for milliseconds."""
+    if rows <= _MANY_ROWS:
+        return np.empty(rows, dtype)
+    return np.frombuffer(mmap.mmap(-1, rows * dtype.itemsize, mmap.MAP_PRIVATE), dtype)
 
 
 class _Columns:
@@ -53,10 +63,10 @@ class _Columns:
         if self.n + rows <= capacity:
             return
         while capacity < self.n + rows:
-            capacity *= 2
+            capacity *= 2 if capacity < _MANY_ROWS else 8
         for name in ("key_hi", "key_lo", "lsn", "kind", "position", "length"):
             old = getattr(self, name)
-            new = np.empty(capacity, old.dtype)
+            new = _room(capacity, old.dtype)
             new[: self.n] = old[: self.n]
             setattr(self, name, new)
 

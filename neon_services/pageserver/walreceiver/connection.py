@@ -39,9 +39,8 @@ from neon_services.wal.decoder import WalDecoder
 
 log = logging.getLogger(__name__)
 
-CHUNK_BYTES = 1 << 20  # decoded and ingested at a time: large enough for bulk work, a few milliseconds
-_LARGE_CHUNK_BYTES, _LARGE_RECORD_BYTES = 3 << 20, 1024  # large records take no longer in larger chunks
-BUFFER_HIGH_BYTES = 8 << 20  # above, the socket is not read
+CHUNK_BYTES = 3 << 20  # decoded and ingested at a time, which takes under 10 ms and holds the event loop for about one
+BUFFER_HIGH_BYTES = 4 * CHUNK_BYTES  # above, the socket is not read
 _PAUSE_MAX_S = 1.0
 GATHER_S = 0.2  # the shortest time between two batches smaller than GATHER_BYTES
 GATHER_BYTES = CHUNK_BYTES
@@ -83,7 +82,6 @@ class WalConnection:
         # everything up to here went through the decoder; last_record_lsn may be lower, in front of an incomplete record
         self._ingested = LsnWaiters(INVALID_LSN, on_wait=self._due.set)
         self._ingested_at = -GATHER_S
-        self._chunk_bytes = CHUNK_BYTES
         self._ended = False
         self._reply_wanted = False
         self._client: pgclient.PgClient | None = None
@@ -247,12 +245,11 @@ class WalConnection:
 
     async def _decode(self, decoder: WalDecoder) -> tuple[SortedBatch, Lsn]:
         """Take the next chunk from the buffer. Returns also where it ends."""
-        size = min(len(self._buffer), self._chunk_bytes)
+        size = min(len(self._buffer), CHUNK_BYTES)
         _RECEIVED_BYTES.inc(size)
         pieces = self._buffer.take(size)
         end_lsn = Lsn(self._received_lsn - len(self._buffer))
         decoded = await off_the_loop(size, lambda: SortedBatch(decoder.feed(*pieces)), threads=_DECODERS)
-        self._chunk_bytes = _LARGE_CHUNK_BYTES if size >= _LARGE_RECORD_BYTES * len(decoded.batch.records) else CHUNK_BYTES
         return decoded, end_lsn
 
     def _is_awaited(self) -> bool:
