@@ -21,6 +21,7 @@ _RUN = {
     "pooler": "--clients 1000 --seconds 10",
     "sustained_ingest": "--scale 10 --seconds 5 --times 1",
     "wake": "--times 10 --scale 0.5",
+    "branch": "",
     "endpoints": "--scale 10 --seconds 3 --pairs 3",
     "reads": "--scale 10 --update-seconds 5",
     "large_database": "--gigabytes 0",

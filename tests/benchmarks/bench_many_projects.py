@@ -94,18 +94,16 @@ def ids_of(whole, project):
 
 
 def wakes(whole, store, projects):
-    warm, branched, from_bucket, gets = [], [], [], []
+    branched, from_bucket, gets = [], [], []
     for project in projects:
         uri = project.uri()
         first_row_s(uri)
         suspend(project)
-        warm.append(first_row_s(uri))
         began = time.monotonic()
         made = project.api("POST", f"{project.path}/branches", {"endpoints": [{"type": "read_write"}]})
         first_row_s(f"{made['connection_uris'][0]['connection_uri']}&hostaddr=127.0.0.1")
         branched.append(time.monotonic() - began)
         suspend(project, made["branch"]["id"])
-        suspend(project)
         tenant, timeline = ids_of(whole, project)
         whole.ask_pageserver("PUT", f"/v1/tenant/{tenant}/timeline/{timeline}/checkpoint?wait_until_uploaded=true")
         evict_layers(whole, project)
@@ -113,10 +111,8 @@ def wakes(whole, store, projects):
         from_bucket.append(first_row_s(uri))
         gets.append(sum(f"/tenants/{tenant}/" in path for path in store.asked))
         suspend(project)
-    wake_s, branch_s, bucket_s = map(statistics.median, (warm, branched, from_bucket))
-    row(
-        "from creating a branch to its first row / a wake", f"{branch_s / wake_s:.1f}  ({branch_s:.2f} / {wake_s:.2f} s)", "1.5"
-    )
+    branch_s, bucket_s = map(statistics.median, (branched, from_bucket))
+    row("from creating a branch to its first row", f"{branch_s:.2f} s", "as with few projects")
     row("a wake with no layer on the disk", f"{max(gets)} GETs at most, {bucket_s:.2f} s", "25 GETs, 1 s")
 
 

@@ -82,7 +82,7 @@ class SegmentDirectory:
     def prepare(self, *, bulk: bool = False) -> None:
         """Start making the next segment file in the background, if that is not under way."""
         if self._prepared is None:
-            self._prepared = self.disk.background(lambda: self._make_scratch(bulk=bulk))
+            self._prepared = self.disk.background(lambda: self.make_scratch(bulk=bulk))
 
     def stop_preparing(self) -> None:
         """Stop making the next segment, or wait until it is made: afterwards nothing happens in the directory by itself."""
@@ -100,7 +100,7 @@ class SegmentDirectory:
             except OSError as error:
                 log.warning("%s: preparing the next segment failed: %s", self.path, error)
         if not self.disk.exists(scratch):
-            self._make_scratch()
+            self.make_scratch()
         descriptor = self.disk.open(scratch, os.O_RDWR)
         try:
             self.disk.rename(scratch, self.partial_path(segment))
@@ -110,7 +110,8 @@ class SegmentDirectory:
             raise
         return descriptor
 
-    def _make_scratch(self, *, bulk: bool = False) -> None:
+    def make_scratch(self, *, bulk: bool = False) -> None:
+        """Make the file that the next ``create`` takes. That must not run meanwhile."""
         scratch = self.path / SCRATCH_NAME
         descriptor = self.disk.open(scratch, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
         try:

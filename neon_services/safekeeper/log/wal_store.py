@@ -87,7 +87,7 @@ class WalStore:
         self._must_truncate = True
         self._distrusts_cache = True
         self._has_holes = False
-        self._filling: Future[None] | None = None  # of those
+        self._filling: Future[None] | None = None  # see ``fill``
         self._descriptor: int | None = None
         self._segment = -1
         self._can_dsync = True  # as far as is known
@@ -177,6 +177,7 @@ class WalStore:
         """Begin the empty log at this position, durably; page headers in front of it let tools read the first segment."""
         if self._write_lsn:
             raise WalStoreError(f"{self.segments.path}: the log is not empty: it ends at {format_lsn(self._write_lsn)}")
+        self._await_filling()
         with _INITIALIZE_FIRST.time(), self._disk_errors("initializing the log"):
             self._open_segment_at(lsn, pg_version, system_id)
             self._move_to(lsn)
@@ -461,14 +462,17 @@ class WalStore:
             self.segments.punch_holes(segment, min(end, max(0, first_lsn - segment * self._segment_size)), end)
 
     def fill(self) -> Future[None] | None:
-        """Begin to undo ``shrink`` in a thread, so that ``truncate`` need not. That waits for it, and so no append can race.
+        """Begin to write, in a thread, the zeros that an election would: those of a first segment, or those of ``shrink``.
 
-        Not for a timeline that was closed: its files may belong to its replacement.
+        The election waits for that thread, so no append can race. A closed timeline's files may belong to its replacement, so
+        it must not call this.
         """
         segment, end = divmod(self._flush_lsn, self._segment_size)
-        if self._has_holes and self._filling is None and end and not self._distrusts_cache:
-            assert self._must_truncate
-            self._filling = _FILLERS.submit(self.segments.fill_holes, segment, end)
+        if self._must_truncate and self._filling is None:
+            if not (self.segments.existing() or self.segments.prepared):
+                self._filling = _FILLERS.submit(self.segments.make_scratch)
+            elif self._has_holes and end and not self._distrusts_cache:
+                self._filling = _FILLERS.submit(self.segments.fill_holes, segment, end)
         return self._filling
 
     def _await_filling(self) -> None:

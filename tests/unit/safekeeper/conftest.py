@@ -19,7 +19,7 @@ def preparation_in_line(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
 
     def prepare(self: segments.SegmentDirectory, *, bulk: bool = False) -> None:
         if not self.disk.exists(self.path / SCRATCH_NAME):
-            self._make_scratch(bulk=bulk)
+            self.make_scratch(bulk=bulk)
             made.append(bulk)
 
     monkeypatch.setattr(segments.SegmentDirectory, "prepare", prepare)

@@ -74,3 +74,32 @@ def test_an_election_waits_for_the_zeros_that_would_overwrite_its_wal(idle, monk
     threading.Timer(0.2, may_go_on.set).start()
     Leader(timeline, term=2).elect()
     assert filling.done()
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_a_thread_makes_the_first_segment_of_a_new_timeline(tmp_path, monkeypatch, is_finished):
+    """In the event loop, its zeros would hold up the commits of all other timelines."""
+    began, may_go_on, writers, fill = threading.Event(), threading.Event(), [], SegmentDirectory._fill_with_zeros
+
+    def slowly(self, descriptor, offset):
+        if offset < WAL_SEGMENT_SIZE:
+            writers.append(threading.current_thread())
+            began.set()
+            may_go_on.wait(30)
+        fill(self, descriptor, offset)
+
+    monkeypatch.setattr(timeline_support, "START", START)
+    monkeypatch.setattr(SegmentDirectory, "_fill_with_zeros", slowly)
+    timelines, wal = loaded(tmp_path), WalMaker(START, WAL_SEGMENT_SIZE).until(START + 10_000, 500)
+    timeline = timelines.create(TTID, state())
+    filling = timeline.store.fill()
+    assert filling and began.wait(30)
+    threading.Timer(0 if is_finished else 0.2, may_go_on.set).start()
+    if is_finished:
+        filling.result()
+    leader = Leader(timeline).elect()
+    assert filling.done() and len(writers) == 1 and writers != [threading.current_thread()]
+    assert leader.append(wal, wal.end, wal.end).flush_lsn == wal.end and timeline.store.fill() is None
+    (segment,) = timeline.store.segments.existing().values()
+    assert segment.read_bytes()[START % WAL_SEGMENT_SIZE : wal.end % WAL_SEGMENT_SIZE] == bytes(wal.slice(START, wal.end))
+    timelines.close()
