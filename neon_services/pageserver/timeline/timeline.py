@@ -401,10 +401,12 @@ class Timeline:
     async def latest_lsn(self, timeout_s: float, committed_lsn: Lsn = INVALID_LSN) -> Lsn:
         """``last_record_lsn``, once all WAL that the safekeeper has by now is ingested. Raises LsnTimeout.
 
-        Without a safekeeper nobody here knows what there is, so who must not miss anything says what is committed.
+        That is only a best effort, and takes a round of feedback. A caller who must miss nothing gives ``committed_lsn``,
+        and then waits only for that.
         """
-        await self._taken_in.wait(committed_lsn, timeout_s, f"timeline {self}")
-        if self.wal_source is not None:
+        if committed_lsn:
+            await self._taken_in.wait(committed_lsn, timeout_s, f"timeline {self}")
+        elif self.wal_source is not None:
             await self.wal_source.ingest_latest(timeout_s)
         return self.last_record_lsn
 
