@@ -2,7 +2,7 @@
 
 Invariants: timelines take turns, one step each, so a busy one does not keep the others waiting, nor does one that fails: it is
 tried again later and later. A timeline whose layers are as they were when there was nothing to do costs next to nothing.
-The other timelines go on beside one slow step.
+One of the slots for steps stays free, so that the other timelines can pass a step that is slow.
 """
 
 import asyncio
@@ -97,7 +97,7 @@ class Housekeeper:
                 self._steps[timeline] = asyncio.create_task(self._look_at(tenant, timeline, self._cares[timeline]))
                 if len(self._steps) >= timelines_at_once():
                     busy |= await self._await_a_step(None)
-                if timeline in self._steps:
+                if timeline in self._steps and len(self._steps) >= timelines_at_once() - 1:
                     busy |= await self._await_a_step(_SLOW_STEP_S)
         if self._steps and not busy:
             busy = await self._await_a_step(_LOOK_INTERVAL_S)

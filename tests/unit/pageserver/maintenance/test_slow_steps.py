@@ -56,3 +56,26 @@ async def test_slow_steps_do_not_pile_up(tenant, monkeypatch, cores, at_once):
     timelines = {await due_for_a_merge(tenant) for _ in range(at_once + 2)}
     await eventually(lambda: served == timelines and max(counts) >= at_once, "every timeline's turn", 50)
     assert max(counts) == at_once
+
+
+@pytest.mark.parametrize(("cores", "at_once"), [(2, 1), (32, 3)])
+async def test_only_the_last_slot_is_kept_for_passing_a_slow_step(tenant, monkeypatch, cores, at_once):
+    monkeypatch.setenv("NEON_CORES", str(cores))
+    monkeypatch.setattr(scheduler, "_SLOW_STEP_S", 3600)
+    running, may_end, counts = set(), asyncio.Event(), []
+
+    async def step(timeline, _):
+        running.add(timeline)
+        counts.append(len(running))
+        await may_end.wait()
+        running.remove(timeline)
+        return True
+
+    monkeypatch.setattr(scheduler, "maintain", lambda *_: asyncio.sleep(0, True))
+    for _ in range(at_once + 2):
+        await due_for_a_merge(tenant)
+    monkeypatch.setattr(scheduler, "maintain", step)
+    await eventually(lambda: len(running) == at_once, "the steps to run side by side", 50)
+    may_end.set()
+    await eventually(lambda: len(counts) > 20, "further steps", 50)
+    assert max(counts) == at_once
