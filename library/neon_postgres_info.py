@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
@@ -39,6 +40,10 @@ removed:
   description: The other majors that the host was deployed with.
   type: list
   returned: success
+cores:
+  description: The number of cores that the host's processes may use.
+  type: int
+  returned: success
 held:
   description: The packages that apt does not upgrade.
   type: list
@@ -64,6 +69,7 @@ def main() -> None:
     module.exit_json(
         builds=[{"major": major, "version": version} for major, version in versions.items() if version],
         removed=removed(versions),
+        cores=len(os.sched_getaffinity(0)),
         held=module.run_command(["apt-mark", "showhold"], check_rc=True)[1].split(),
         kept=[build.version for build in saved if not build.unsaved(KEPT)],
         probed=[str(path) for path in Path(PREFIX).glob("release-*/postgres/*/.probed")],

@@ -250,7 +250,7 @@ class NodeApi:
         return json_response([{"id": i} | msgspec.to_builtins(n) for i, n in (await self._log.read()).compute_hosts.items()])
 
     async def register_compute_host(self, request: web.Request) -> web.Response:
-        """``{"url": "http://HOST:3079", "pg_versions": [15]}``."""
+        """``{"url": "http://HOST:3079", "pg_versions": [15], "cores": 8}``."""
         node_id, node = request.match_info["id"], _convert(await read_json_object(request), ComputeHost)
 
         before = (await self._log.read()).compute_hosts.get(node_id)

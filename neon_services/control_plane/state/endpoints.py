@@ -4,7 +4,13 @@ from collections.abc import Iterable, Set
 
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Endpoint, Project, State
-from neon_services.control_plane.state.placement import NoRoom, choose_compute_host, units_by_compute_host, usable_compute_hosts
+from neon_services.control_plane.state.placement import (
+    NoRoom,
+    choose_compute_host,
+    fullness,
+    units_by_compute_host,
+    usable_compute_hosts,
+)
 
 
 def remove_endpoint(project: Project, endpoint_id: str) -> None:
@@ -62,5 +68,4 @@ def choose_standby_host(state: State, project: Project, endpoint_id: str, answer
     abroad = {name for name in candidates if state.compute_hosts[name].zone != own.zone} or candidates
     if endpoint.standby_host in abroad or len(abroad) < 2:
         return next(iter(present & abroad or abroad), "")
-    units = units_by_compute_host(state)
-    return min(abroad, key=lambda name: (units[name], name))
+    return min(abroad, key=fullness(state, units_by_compute_host(state)))

@@ -90,6 +90,7 @@ class ComputeHost(_Part):
     zone: str = ""
     scheduling: Scheduling = "active"
     until_restart: bool = False  # a playbook has drained it for a reboot, and the next run of a playbook activates it
+    cores: int = 0  # 0 if its registration did not say
 
 
 class Timeline(_Part):

@@ -107,12 +107,20 @@ def upgrade_hosts(state: State, project: Project, upgrade: Upgrade) -> list[str]
     return sorted(both, key=lambda name: (primary is None or name != primary.compute_host, name))
 
 
+def fullness(state: State, units: Counter[str]) -> Callable[[str], tuple[float, int, str]]:
+    """A sort key for compute hosts: by their compute units for each core. All count alike while one's cores are unknown."""
+    hosts = state.compute_hosts
+    are_known = all(host.cores > 0 for host in hosts.values())
+    cores = {name: host.cores if are_known else 1 for name, host in hosts.items()}
+    return lambda name: (units[name] / cores[name], -cores[name], name)
+
+
 def choose_compute_host(
     state: State, pg_version: int, load: Counter[str] | None = None, *, but: frozenset[str] = frozenset()
 ) -> str:
-    """The compute host with the fewest compute units on it. Raises NoRoom."""
+    """The compute host with the fewest compute units for its size. Raises NoRoom."""
     units = units_by_compute_host(state) if load is None else load
     usable = set(usable_compute_hosts(state, pg_version)) - but
     if not usable:
         raise NoRoom(f"no compute host accepts endpoints of Postgres {pg_version}: register another")
-    return min(usable, key=lambda name: (units[name], name))
+    return min(usable, key=fullness(state, units))

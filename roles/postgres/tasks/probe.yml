@@ -26,6 +26,7 @@
       loop: "{{ __postgres_found.builds | default([]) }}"
       when: __postgres_mark not in __postgres_found.probed
 
-    - name: Record the majors that this host can offer
+    - name: Record the majors and the cores that this host can offer
       ansible.builtin.set_fact:
         postgres_offered: "{{ __postgres_found.builds | map(attribute='major') | list }}"
+        postgres_host_cores: "{{ __postgres_found.cores }}"

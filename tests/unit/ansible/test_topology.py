@@ -107,14 +107,14 @@ def test_what_a_control_plane_needs(problems: Any, controlled: Inventory, spoil:
 
 def test_the_control_plane_hears_of_all_nodes(topology: ModuleType, controlled: Inventory) -> None:
     controlled.hostvars["sk2"]["safekeeper_availability_zone"] = "b"
-    controlled.hostvars["compute3"]["postgres_offered"] = [17]
+    controlled.hostvars["compute3"].update(postgres_offered=[17], postgres_host_cores="32")
     found = topology.nodes(controlled.groups, controlled.hostvars)
     assert found["safekeepers"][1] == {"id": 2, "host": "10.0.0.3", "port": 5454, "http_port": 7676, "zone": "b"}
     assert found["pageservers"] == [
         {"id": 1, "host": "10.0.0.5", "port": 6400, "http_host": "10.0.0.5", "http_port": 9898, "zone": "default"}
     ]
     assert found["compute_hosts"] == [
-        {"id": "compute3", "url": "http://10.0.0.10:3079", "pg_versions": [17], "zone": "default"}
+        {"id": "compute3", "url": "http://10.0.0.10:3079", "pg_versions": [17], "cores": 32, "zone": "default"}
     ]
     fixed = [compute["name"] for compute in topology.topology(controlled.groups, controlled.hostvars)["computes"]]
     assert fixed == ["compute1", "compute2"]

@@ -7,8 +7,8 @@ from collections import Counter, defaultdict
 import pytest
 
 from neon_services.control_plane.reconcile.rebalance import STAY_S, Health, move_tenants
-from neon_services.control_plane.state.model import Pageserver, Project, State
-from neon_services.control_plane.state.placement import choose_pageserver, pageserver_sizes
+from neon_services.control_plane.state.model import ComputeHost, Pageserver, Project, State
+from neon_services.control_plane.state.placement import choose_compute_host, choose_pageserver, pageserver_sizes
 from neon_services.control_plane.state.wal_rates import PERIOD_S, WalRates
 from tests import seeds
 
@@ -52,6 +52,17 @@ class World:
 def test_projects_spread_by_the_size_of_hosts_once_all_have_told_it(cores, shares):
     (world := World(*cores)).add_projects(50)
     assert world.sums() == shares and not world.minute({})
+
+
+@pytest.mark.parametrize(("cores", "shares"), [((8, 32), [10, 40]), ((8, 8), [25, 25]), ((0, 32), [25, 25])])
+def test_endpoints_spread_by_the_size_of_hosts_once_all_have_told_it(cores, shares):
+    state, load = (
+        State(compute_hosts={str(at): ComputeHost("", [17], cores=count) for at, count in enumerate(cores)}),
+        Counter(),
+    )
+    for _ in range(50):
+        load[choose_compute_host(state, 17, load)] += 1
+    assert [load["0"], load["1"]] == shares
 
 
 def test_a_new_pageserver_relieves_the_busiest_one_within_minutes():
