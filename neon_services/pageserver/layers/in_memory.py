@@ -40,7 +40,7 @@ _SEGMENT_MASK = np.uint64(0xFFFF_FFFF)
 
 
 def _room(rows: int, dtype: np.dtype) -> np.ndarray:
-    """For a large array numpy would ask for huge pages, and the first write to one can stall the event loop for milliseconds."""
+    """For a large array numpy asks for huge pages, and the first write to one can stall the event loop for milliseconds."""
     if rows <= _MANY_ROWS:
         return np.empty(rows, dtype)
     return np.frombuffer(mmap.mmap(-1, rows * dtype.itemsize, mmap.MAP_PRIVATE), dtype)
