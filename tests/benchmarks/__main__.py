@@ -33,6 +33,7 @@ _RUN = {
     "backup": "--scale 10 --interval 10",
     "row_history": "--gigabytes 1 4",
     "undo": "",
+    "undo --millions 10": "--ways apply",
     "cutover": "--scale 20",
 }
 
