@@ -94,7 +94,7 @@ _PATIENCE_S = 60
 
 def plan(known: list[dict[str, Any]], desired: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """The nodes to register: new ones, and those of which something is different."""
-    by_id = {node["id"]: {"cores": 0} | node for node in known}  # the control plane leaves out what it does not know
+    by_id = {node["id"]: node for node in known}
     return [node for node in desired if any(by_id.get(node["id"], {}).get(name) != value for name, value in node.items())]
 
 

@@ -238,7 +238,7 @@ def nodes(groups: Groups, hostvars: HostVars) -> dict[str, list[dict[str, Any]]]
                 "id": node["name"],
                 "url": node["url"],
                 "pg_versions": list(offered),
-                "cores": int(hostvars[node["name"]].get("postgres_host_cores", 0)),
+                **({"cores": int(cores)} if (cores := hostvars[node["name"]].get("postgres_host_cores")) else {}),
                 "zone": str(hostvars[node["name"]].get("compute_agent_availability_zone", "default")),
             }
             for node in known["compute_agents"]

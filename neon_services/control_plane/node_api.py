@@ -30,6 +30,7 @@ from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import ComputeHost, Missing, Pageserver, Project, Refused, Safekeeper, State
 from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.auth import Scope
+from neon_services.ground.cores import CORES_MAX
 from neon_services.ground.http import ApiError, json_response, optional_field, read_json_object, require_field
 
 log = logging.getLogger(__name__)
@@ -105,7 +106,8 @@ class NodeApi:
         """A pageserver starts: its tenants, each with a generation made for this start."""
         body = await read_json_object(request)
         node_id: int = require_field(body, "node_id", int)
-        register, cores = optional_field(body, "register", dict), max(0, optional_field(body, "cores", int) or 0)
+        register, cores = optional_field(body, "register", dict), optional_field(body, "cores", int) or 0
+        _check_cores(cores)
         if register is not None:
             await self._check_pageserver(register)
 
@@ -252,6 +254,7 @@ class NodeApi:
     async def register_compute_host(self, request: web.Request) -> web.Response:
         """``{"url": "http://HOST:3079", "pg_versions": [15], "cores": 8}``."""
         node_id, node = request.match_info["id"], _convert(await read_json_object(request), ComputeHost)
+        _check_cores(node.cores)
 
         before = (await self._log.read()).compute_hosts.get(node_id)
         url = None if before is None else f"{before.url}/v1"
@@ -260,6 +263,7 @@ class NodeApi:
         def register(state: State) -> None:
             known = state.compute_hosts.get(node_id)
             node.scheduling, node.until_restart = (known.scheduling, known.until_restart) if known else ("active", False)
+            node.cores = node.cores or (known.cores if known else 0)
             state.compute_hosts[node_id] = node
 
         await self._log.decide(f"register compute host {node_id}", register)
@@ -440,6 +444,11 @@ def _convert(body: dict[str, Any], kind: Any) -> Any:
         return msgspec.convert({name: value for name, value in body.items() if value is not None}, kind)
     except msgspec.ValidationError as error:
         raise ApiError(400, str(error)) from None
+
+
+def _check_cores(cores: int) -> None:
+    if not 0 <= cores <= CORES_MAX:
+        raise ApiError(400, f"cores must be from 1 to {CORES_MAX}: leave it out if it is not known")
 
 
 def _pageserver(body: dict[str, Any]) -> tuple[int, Pageserver]:

@@ -3,7 +3,7 @@
 import os
 
 VARIABLE = "NEON_CORES"
-_MAX = 4096
+CORES_MAX = 4096
 
 
 def usable_cores() -> int:
@@ -14,6 +14,6 @@ def usable_cores() -> int:
     text = os.environ.get(VARIABLE)
     if not text:
         return len(os.sched_getaffinity(0))
-    if not (text.isdecimal() and 1 <= int(text) <= _MAX):
-        raise SystemExit(f"error: {VARIABLE} is {text!r}: set it to a whole number from 1 to {_MAX}, or unset it")
+    if not (text.isdecimal() and 1 <= int(text) <= CORES_MAX):
+        raise SystemExit(f"error: {VARIABLE} is {text!r}: set it to a whole number from 1 to {CORES_MAX}, or unset it")
     return int(text)

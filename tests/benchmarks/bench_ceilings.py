@@ -38,13 +38,19 @@ _WRITE = _READ.replace("select", "begin;\nupdate accounts set n = n + 1 where id
     "insert into history values (:id, now());\nend;\n"
 )
 _INGEST, _DECODER = "MB of WAL", "decode"
+_LEGEND = """Each table has the CPU time of a service for one unit of work, in microseconds:
+  busiest      its busiest thread, which may work in the background
+  in sequence  the part that more cores would not shorten
+  all          all its threads
+The ceiling is the rate that "in sequence" allows. Postgres and the helpers have none, because they are many processes."""
+_NOTABLE_SHARE = 0.04  # of the busiest service's time
 _CLIENTS, _LOGINS, _WAKES = 16, 200, 11
 
 
 @contextlib.contextmanager
 def running(release):
     """A neon-local of the working tree, or of a release. Yields it and its connection string."""
-    with tempfile.TemporaryDirectory(prefix="neon-ceilings-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="neon-") as scratch:
         Path(scratch).chmod(0o755)
         local = Local(Path(scratch, "data"))
         if release:
@@ -54,7 +60,11 @@ def running(release):
                 subprocess.run(["make", "-s", "-j2", "-C", tree / sources, f"OUT={libraries / name}"], check=True)
             local.argv[0:1] = ["env", "-C", tree, f"NEON_LIB_DIR={libraries}", released_python(RELEASES[release])]
         with contextlib.closing(local):
-            yield local, local.start(180)
+            try:
+                uri = local.start(180)
+            except AssertionError:
+                sys.exit(f"{local.text}\nerror: the benchmark's cluster did not start. Its --data is a directory in $TMPDIR.")
+            yield local, uri
             local.signal(signal.SIGTERM)
             local.wait()
 
@@ -75,10 +85,11 @@ class Workloads:
 
     def __init__(self, local, uri, rows, seconds):
         self._local, self._uri, self._rows, self._seconds = local, uri, rows, seconds
+        self.summary = []
         self._session = psycopg.connect(uri, autocommit=True)
         self._session.execute(_TABLES)
 
-    def _measure(self, title, unit, work):
+    def _measure(self, title, unit, work, *, has_ceiling=True):
         """``work`` returns the number of units. The pageserver's work after its end counts too."""
         Meter(self._local.popen.pid).settle()
         meter = Meter(self._local.popen.pid)
@@ -90,12 +101,18 @@ class Workloads:
         roles = meter.by_role()
         print(f"\n{title}: {units:,.0f} {unit} in {took_s:.2f} s, or {units / took_s:,.1f}/s here")
         print(f"  {'microseconds for each':24}{'busiest':>12}{'in sequence':>13}{'all':>12}{'ceiling':>14}")
+        ceilings = {}
         for role, threads in reversed(roles.items()):
-            if total(threads) > 0.04 * max(map(total, roles.values())):
+            if total(threads) > _NOTABLE_SHARE * max(map(total, roles.values())) and (has_ceiling or role in POOLS):
                 times = [busiest(threads), in_sequence(role, threads, unit), total(threads)]
                 first, second, third = (f"{1e6 * seconds / units:,.1f}" for seconds in times)
-                ceiling = "" if role in POOLS else f"{units / times[1]:,.0f}/s"
+                if role not in POOLS:
+                    ceilings[role] = units / times[1]
+                ceiling = f"{ceilings[role]:,.0f}/s" if role in ceilings else ""
                 print(f"  {role:24}{first:>12}{second:>13}{third:>12}{ceiling:>14}", flush=True)
+        if ceilings:
+            limit = min(ceilings, key=ceilings.get)
+            self.summary.append(f"  {title:24}{ceilings[limit]:>12,.0f} {unit} a second, limited by the {limit}")
         return roles
 
     def _wal_of(self, write):
@@ -139,7 +156,7 @@ class Workloads:
 
             cold = self._measure("cold scan", "pages", scan)
             scan()  # it writes the pages in which the first scan has set hints
-            warm = self._measure("warm scan", "pages", scan)
+            warm = self._measure("warm scan", "pages", scan, has_ceiling=False)
         print(
             f"  the pageserver's busiest thread took {busiest(cold['pageserver']) / busiest(warm['Postgres']):.1f} warm scans"
         )
@@ -187,12 +204,20 @@ def main():
         sys.exit(f"error: there is no workload {min(unknown)}: choose from {', '.join(known)}")
     if arguments.cores:
         os.environ[cores.VARIABLE] = str(arguments.cores)
+    cores.usable_cores()  # it refuses a bad number
+    for number in (signal.SIGHUP, signal.SIGTERM):  # so that the cluster is removed
+        signal.signal(number, signal.default_int_handler)
+    print(_LEGEND)
     with running(arguments.release) as (local, uri):
         workloads = Workloads(local, uri, arguments.rows, arguments.seconds)
         for name in known:
             if name == "copy" or name in (arguments.workloads or known):  # the others need its rows
                 getattr(workloads, name)()
+    print("\nThe lowest ceiling of each kind of work:", *workloads.summary, sep="\n")
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except KeyboardInterrupt:
+        sys.exit("interrupted")

@@ -92,7 +92,7 @@ class Meter:
             while not stop.wait(_SAMPLE_S):
                 self._visit(self._root, "")
 
-        (thread := threading.Thread(target=sample)).start()
+        (thread := threading.Thread(target=sample, daemon=True)).start()
         try:
             yield
         finally:

@@ -110,9 +110,8 @@ def add_endpoint(state: State, project: Project, endpoint_id: str, branch_id: st
     read_only = wish.type == "read_only"
     _check_room(project, branch_id, read_only=read_only)
     now = time.time()
-    host = choose_compute_host(state, project.major_of(branch_id))
     endpoint = Endpoint(
-        branch=branch_id, compute_host=host, created_at=now, updated_at=now, compute_units_min=UNITS_MIN, read_only=read_only
+        branch=branch_id, compute_host="", created_at=now, updated_at=now, compute_units_min=UNITS_MIN, read_only=read_only
     )
     endpoint.pooler_enabled = True
     _apply_options(endpoint, wish)
@@ -120,6 +119,7 @@ def add_endpoint(state: State, project: Project, endpoint_id: str, branch_id: st
     apply_settings(endpoint, wish)
     endpoint.name = check_name(wish.name, "endpoint name") if wish.name else ""
     endpoint.disabled = bool(wish.disabled)
+    endpoint.compute_host = choose_compute_host(state, project.major_of(branch_id), units=endpoint.compute_units)
     project.endpoints[endpoint_id] = endpoint
 
 

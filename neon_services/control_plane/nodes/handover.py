@@ -119,7 +119,8 @@ class Handover:
                 return ""
             if found.standby_host not in targets:
                 others = frozenset(draft.compute_hosts.keys() - targets)
-                found.standby_host = choose_compute_host(draft, project.major_of(found.branch), but=others)
+                major = project.major_of(found.branch)
+                found.standby_host = choose_compute_host(draft, major, but=others, units=found.compute_units)
             if project.departed.get(endpoint_id) == found.standby_host:
                 del project.departed[endpoint_id]
             return found.standby_host

@@ -97,7 +97,8 @@ class Relocation:
                 return False
             if failover_is_due is not None and not failover_is_due():
                 return False
-            host = choose_compute_host(state, project.major_of(now.branch), but=frozenset(state.compute_hosts.keys() - targets))
+            others = frozenset(state.compute_hosts.keys() - targets)
+            host = choose_compute_host(state, project.major_of(now.branch), but=others, units=now.compute_units)
             move_endpoint(project, endpoint_id, host, time.time())
             if failover_is_due is not None:
                 now.failovers = with_failover(now.failovers, time.time())

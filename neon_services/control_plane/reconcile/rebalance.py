@@ -78,9 +78,6 @@ def choose_moves(
                 busy[project.pageserver].append(project_id)
             if project.counted_on is None:
                 movable[project.pageserver].append(project_id)
-        if project.counted_on in state.pageservers:
-            load[project.pageserver] -= 1
-            load[project.counted_on] += 1
     room = max(MOVES_AT_ONCE - under_way - len(lost), 0)
     # the other processes of a host that has failed, or is being drained, are likely to follow
     leaving = {node.host for i, node in state.pageservers.items() if i in health.gone or node.scheduling == "draining"}

@@ -253,9 +253,10 @@ def forget_compute_host(state: State, host: str) -> None:
             if endpoint.compute_host == host:
                 major = project.major_of(endpoint.branch)
                 has_standby = endpoint.standby_host in usable_compute_hosts(state, major)
-                target = endpoint.standby_host if has_standby else choose_compute_host(state, major, load)
+                units = endpoint.compute_units
+                target = endpoint.standby_host if has_standby else choose_compute_host(state, major, load, units=units)
                 move_endpoint(project, endpoint_id, target, time.time())
-                load[endpoint.compute_host] += endpoint.compute_units  # type: ignore[assignment]
+                load[endpoint.compute_host] += units  # type: ignore[assignment]
             if endpoint.standby_host in (host, endpoint.compute_host):
                 endpoint.standby_host = ""
         project.departed = {endpoint_id: other for endpoint_id, other in project.departed.items() if other != host}

@@ -68,4 +68,4 @@ def choose_standby_host(state: State, project: Project, endpoint_id: str, answer
     abroad = {name for name in candidates if state.compute_hosts[name].zone != own.zone} or candidates
     if endpoint.standby_host in abroad or len(abroad) < 2:
         return next(iter(present & abroad or abroad), "")
-    return min(abroad, key=fullness(state, units_by_compute_host(state)))
+    return min(abroad, key=fullness(state, units_by_compute_host(state), endpoint.compute_units))

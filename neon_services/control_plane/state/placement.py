@@ -19,8 +19,8 @@ class NoRoom(NeonError):
 
 
 def tenants_by_pageserver(state: State) -> Counter[int]:
-    """How many tenants each has."""
-    return Counter(project.pageserver for _, project in state.peek())
+    """How many tenants each has. One that has moved for its WAL still counts where it was."""
+    return Counter(one.counted_on if one.counted_on in state.pageservers else one.pageserver for _, one in state.peek())
 
 
 def timelines_by_safekeeper(state: State) -> Counter[int]:
@@ -107,20 +107,19 @@ def upgrade_hosts(state: State, project: Project, upgrade: Upgrade) -> list[str]
     return sorted(both, key=lambda name: (primary is None or name != primary.compute_host, name))
 
 
-def fullness(state: State, units: Counter[str]) -> Callable[[str], tuple[float, int, str]]:
-    """A sort key for compute hosts: by their compute units for each core. All count alike while one's cores are unknown."""
+def fullness(state: State, load: Counter[str], more: float) -> Callable[[str], tuple[float, int, str]]:
+    """A sort key for compute hosts: by their units and ``more`` for each core. All count alike while any cores are unknown."""
     hosts = state.compute_hosts
     are_known = all(host.cores > 0 for host in hosts.values())
     cores = {name: host.cores if are_known else 1 for name, host in hosts.items()}
-    return lambda name: (units[name] / cores[name], -cores[name], name)
+    return lambda name: ((load[name] + more) / cores[name], -cores[name], name)
 
 
 def choose_compute_host(
-    state: State, pg_version: int, load: Counter[str] | None = None, *, but: frozenset[str] = frozenset()
+    state: State, pg_version: int, load: Counter[str] | None = None, *, but: frozenset[str] = frozenset(), units: float = 0
 ) -> str:
-    """The compute host with the fewest compute units for its size. Raises NoRoom."""
-    units = units_by_compute_host(state) if load is None else load
+    """The compute host with the fewest compute units for its size, once it also has these ``units``. Raises NoRoom."""
     usable = set(usable_compute_hosts(state, pg_version)) - but
     if not usable:
         raise NoRoom(f"no compute host accepts endpoints of Postgres {pg_version}: register another")
-    return min(usable, key=fullness(state, units))
+    return min(usable, key=fullness(state, units_by_compute_host(state) if load is None else load, units))

@@ -61,8 +61,22 @@ def test_endpoints_spread_by_the_size_of_hosts_once_all_have_told_it(cores, shar
         Counter(),
     )
     for _ in range(50):
-        load[choose_compute_host(state, 17, load)] += 1
+        load[choose_compute_host(state, 17, load, units=1)] += 1
     assert [load["0"], load["1"]] == shares
+
+
+def test_a_large_endpoint_goes_where_it_takes_the_smaller_share():
+    state = State(compute_hosts={"small": ComputeHost("", [17], cores=8), "large": ComputeHost("", [17], cores=32)})
+    assert [choose_compute_host(state, 17, Counter(small=14, large=64), units=own) for own in (1, 32)] == ["small", "large"]
+
+
+def test_a_new_project_stays_where_it_is_placed_after_a_busy_one_has_moved():
+    (world := World(8, 8)).add_projects(4)
+    writing = {name: 10 * MB for name, one in world.state.projects.items() if one.pageserver == 1}
+    assert sum(len(world.minute(writing)) for _ in range(10)) == 1
+    for _ in range(6):
+        world.add_projects(1)
+        assert not world.minute(writing)
 
 
 def test_a_new_pageserver_relieves_the_busiest_one_within_minutes():
