@@ -166,6 +166,7 @@ _PG_init(void)
 	neon_gate_tcp();
 	neon_keep_sessions();
 	neon_count_traffic();
+	neon_accept_endpoint_option();
 	neon_watch_subscriber();
 	neon_register_worker();
 	neon_bound_cache();

@@ -36,6 +36,9 @@ extern PGDLLEXPORT void neon_held_worker_main(Datum arg);
 /* ---- tcp_gate.c: behind a proxy, a server that starts or stops closes new connections unanswered */
 extern void neon_gate_tcp(void);
 
+/* ---- endpoint_option.c: a word for the proxy that can reach the server */
+extern void neon_accept_endpoint_option(void);
+
 /* ---- traffic.c: the bytes sent to clients */
 extern void neon_count_traffic(void);
 

@@ -60,7 +60,7 @@ class CatalogChanges:
                 return problem
         except (psycopg.Error, ValueError) as error:
             if takes_over:
-                reason = f"the branch cannot be detached from its source: {str(error).strip()}"
+                reason = f"the branch cannot be prepared for its first start: {str(error).strip()}"
                 if isinstance(error, psycopg.OperationalError):  # it may pass
                     raise NeonError(reason) from error
                 raise NeonError(f"{CANNOT_START}: {reason}", code=ErrorCode.POSTGRES_CANNOT_START) from error

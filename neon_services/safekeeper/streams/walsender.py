@@ -180,6 +180,8 @@ class WalSender:
             connection.write(pgwire.copy_data_header(XLOG_DATA_HEADER_BYTES + len(data)) + header + data)
             self._position = Lsn(position + len(data))  # from object storage it may be less than asked for
             await self._drain()
+            if self._position < end:  # a local read never waits, and neither does a write to a reader that has gone
+                await asyncio.sleep(0)
             if _REPLICA_SLEEP.actions is not None and self._appname == "replica":
                 hit = await _REPLICA_SLEEP.reach()
                 await _REPLICA_SLEEP.wait_ms(None if hit is None else hit.value)

@@ -23,6 +23,6 @@ async def test_a_failure_is_only_reported_on_a_branch_of_its_own():
 @pytest.mark.parametrize("takes_over", [{"new_branch": "1" * 32}, {"runs_jobs": True}])
 @pytest.mark.parametrize(("error", "is_final"), [(psycopg.DataError, True), (psycopg.OperationalError, False)])
 async def test_a_new_branch_that_cannot_be_detached_does_not_start(takes_over, error, is_final):
-    with pytest.raises(NeonError, match="cannot be detached from its source: broken") as raised:
+    with pytest.raises(NeonError, match="cannot be prepared for its first start: broken") as raised:
         await CatalogChanges(Failing(error("broken")), "owner").apply([], **takes_over)
     assert (raised.value.code == ErrorCode.POSTGRES_CANNOT_START) == is_final

@@ -298,3 +298,18 @@ async def test_what_is_read_in_smaller_pieces_is_sent_without_a_gap(
         assert message.start_lsn == START + len(received)
         received += message.data
     assert received == wal.data
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+async def test_a_backlog_does_not_hold_the_event_loop(leader: SmallLeader, reader: Reader, leaves: bool) -> None:
+    """A socket has room for ever once its reader has gone, and only the event loop finds that out."""
+    wal = WalMaker(START, SEGMENT).until(START + 3 * SEGMENT)
+    commit(leader, wal, wal.end)
+    await reader.next()
+    assert reader.sender._position < START + SEGMENT
+    if leaves:
+        reader._gone.set_result(None)
+        await eventually(lambda: not leader.timeline.senders, "the end of the stream")
+        assert reader.sender._position < START + SEGMENT
+    else:
+        await eventually(lambda: reader.sender._position == wal.end, "the whole backlog")
