@@ -16,7 +16,7 @@ POOLER_SUFFIX = "-pooler"
 #: A name for a branch: which of its endpoints, or which moment, is said by words that only we may see.
 BRANCH_PREFIX = "br-"
 _ENDPOINT = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
-_WORD = re.compile(rb"(?:\\.|[^\s\\])+", re.DOTALL)
+_WORD = re.compile(rb"(?:\\.?|[^\s\\])+", re.DOTALL)
 _OURS = re.compile(rb"(endpoint|project)=(.*)", re.DOTALL)
 _BRANCH, _POOLER = b"branch=", b"pooler=on"
 _FOR_CONTROL_PLANE = re.compile(rb"neon_[a-z_]+:.*", re.DOTALL)

@@ -84,7 +84,8 @@ class Housekeeper:
 
     async def look_at_all(self) -> bool:
         """Do one thing for each timeline where something is due, most layers of level 0 first; whether any was."""
-        now = asyncio.get_running_loop().time()
+        clock = asyncio.get_running_loop().time
+        now = clock()
         due = [
             (tenant, timeline)
             for timeline in self._candidates(now)
@@ -99,8 +100,10 @@ class Housekeeper:
                     busy |= await self._await_a_step(None)
                 if timeline in self._steps and len(self._steps) >= timelines_at_once() - 1:
                     busy |= await self._await_a_step(_SLOW_STEP_S)
-        if self._steps and not busy:
-            busy = await self._await_a_step(_LOOK_INTERVAL_S)
+        # A step that found nothing to do is no reason to look again at once.
+        until = clock() + _LOOK_INTERVAL_S
+        while self._steps and not busy and clock() < until:
+            busy = await self._await_a_step(until - clock())
         return busy or bool(self._steps)
 
     def _candidates(self, now: float) -> Iterable[Timeline]:
