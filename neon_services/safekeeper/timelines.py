@@ -5,6 +5,7 @@ rename), and a deleted timeline does not come back by a late message: a tombston
 """
 
 import logging
+import math
 import os
 import shutil
 import time
@@ -28,6 +29,7 @@ log = logging.getLogger(__name__)
 
 TEMPORARY_DIRECTORY = "tmp"
 TOMBSTONE_LIFE_S = 24 * 3600.0
+_NEW_ID_S = 3.0
 
 
 class TimelineNotFound(NeonError):
@@ -158,10 +160,15 @@ class Timelines:
             shutil.rmtree(staged, ignore_errors=True)
             raise
 
-    async def look_for_history(self, ttid: TenantTimelineId, start_lsn: Lsn, segment_size: int) -> None:
-        """To be awaited just before create(), which then refuses what has had WAL. Raises RemoteStorageError."""
+    async def look_for_history(
+        self, ttid: TenantTimelineId, start_lsn: Lsn, segment_size: int, age_s: float = math.inf
+    ) -> None:
+        """To be awaited just before create(), which then refuses what has had WAL. Raises RemoteStorageError.
+
+        ``age_s`` is the time since the timeline's ID was drawn. In a few seconds, this node cannot have had and lost its WAL.
+        """
         self._histories.pop(ttid, None)
-        if ttid not in self._timelines:
+        if ttid not in self._timelines and not abs(age_s) < _NEW_ID_S:
             try:
                 await self.check_bucket(ttid, start_lsn, segment_size)
             except TimelineAwaited as refusal:

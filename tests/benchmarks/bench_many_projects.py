@@ -2,7 +2,7 @@
 
 Run as root: ``python -m tests.benchmarks.bench_many_projects [--projects 20]``
 
-A new branch waits for the six round trips that tests/unit/test_round_trips_of_a_branch.py lists. A restarted pageserver serves
+A new branch waits for the five round trips that tests/unit/test_round_trips_of_a_branch.py lists. A restarted pageserver serves
 once the control plane has advanced the generation of all its tenants. Idle CPU grows because each poll and each check for
 missing objects visits all timelines.
 """

@@ -1,7 +1,6 @@
 """How many requests to the bucket a new branch waits for in sequence.
 
-They are the read for the API key, the entry, the index, the listings of generations, and the entry that says ready. The
-safekeepers' search for earlier WAL is a sixth, because only the pageserver knows where the branch begins.
+They are the read for the API key, the entry, the index, the listings of generations, and the entry that says ready.
 """
 
 import asyncio
@@ -14,9 +13,11 @@ from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
+from neon_services.ground.lsn import WAL_SEGMENT_SIZE
 from neon_services.ground.remote_storage import LocalFsStorage
 from tests.unit.control_plane.support import counting
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
+from tests.unit.safekeeper.timeline_support import START, TTID, loaded
 
 
 class Counting(LocalFsStorage):
@@ -103,3 +104,13 @@ async def test_the_pageserver_needs_the_index_and_one_round_of_listings(tmp_path
     await tenant.create_timeline(TimelineId.generate(), pg_version=15, ancestor=main.timeline_id)
     assert storage.rounds == before + 2
     await engine.crash()
+
+
+@pytest.mark.parametrize(("age_s", "rounds"), [(0.5, 0), (-0.5, 0), (10, 1), (-10, 1), (float("nan"), 1)])
+async def test_a_safekeeper_searches_for_earlier_wal_unless_the_id_is_new(tmp_path, age_s, rounds):
+    (tmp_path / "remote").mkdir()
+    timelines = loaded(tmp_path)
+    timelines.storage = storage = Counting(tmp_path / "remote")
+    await timelines.look_for_history(TTID, START, WAL_SEGMENT_SIZE, age_s)
+    assert storage.rounds == rounds
+    timelines.close()

@@ -71,6 +71,7 @@ class TimelineKeeper:
         timeline = project.timelines[timeline_id]
         url = f"{self.tenant_url(state, project)}/timeline"
         info = await self._nodes.find(Scope.PAGESERVER_API, f"{url}/{timeline_id}")
+        is_new_branch = info is None and bool(timeline.ancestor)
         if info is None:
             body: dict[str, Any] = {"new_timeline_id": timeline_id, "pg_version": project.timeline_major(timeline_id)}
             if timeline.ancestor:
@@ -80,9 +81,11 @@ class TimelineKeeper:
                 else:
                     body["ancestor_committed_lsn"] = await self._committed(state, project, timeline.ancestor)
             info = await self._pageserver("POST", url, body)
-        return await self.register(state, project, timeline_id, info["last_record_lsn"])
+        return await self.register(state, project, timeline_id, info["last_record_lsn"], is_new_branch=is_new_branch)
 
-    async def register(self, state: State, project: Project, timeline_id: str, start: str) -> list[int]:
+    async def register(
+        self, state: State, project: Project, timeline_id: str, start: str, *, is_new_branch: bool = False
+    ) -> list[int]:
         """Create it empty at its safekeepers; those that did not answer. Raises NodeError without a majority of them."""
         timeline = project.timelines[timeline_id]
         members = {node_id: state.safekeepers[node_id] for node_id in timeline.safekeepers}
@@ -93,7 +96,7 @@ class TimelineKeeper:
             "pg_version": project.timeline_major(timeline_id) * 10000,
             "start_lsn": start,
             "commit_lsn": start,
-        }
+        } | ({"id_drawn_at": timeline.created_at} if is_new_branch else {})
         answers = await _ask_majority(
             {
                 node_id: self._nodes.call(Scope.SAFEKEEPER_DATA, "POST", f"{safekeeper_url(member)}/tenant/timeline", body)

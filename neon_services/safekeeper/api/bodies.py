@@ -63,6 +63,7 @@ class TimelineCreateRequest(TimelineName):
     wal_seg_size: NotRequired[U32]
     start_lsn: LsnString
     commit_lsn: NotRequired[LsnString]
+    id_drawn_at: NotRequired[Annotated[float, about("Unix time. For a new random ID, the bucket is not searched for WAL.")]]
 
 
 class ListedTimeline(TimelineName):

@@ -224,7 +224,7 @@ class HttpApi:
             start_lsn=start_lsn,
             commit_lsn=commit_lsn,
         )
-        await self._timelines.look_for_history(ttid, start_lsn, segment_size)
+        await self._timelines.look_for_history(ttid, start_lsn, segment_size, time.time() - body.get("id_drawn_at", 0))
         self._timelines.create(ttid, state)
 
     @route(query={"backlog": bodies.Flag, "since": Annotated[str, about("A cursor or nothing, for a list of differences.")]})

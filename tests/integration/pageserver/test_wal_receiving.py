@@ -198,6 +198,8 @@ async def test_damaged_wal_stops_at_the_damage_and_is_retried(timeline: Timeline
 
 
 async def test_a_backlog_is_decoded_ahead_and_only_what_is_ingested_counts(timeline, monkeypatch):
+    for name in ("CHUNK_BYTES", "GATHER_BYTES"):  # this WAL must fill several chunks
+        monkeypatch.setattr(wal_connection, name, 1 << 20)
     start, wal, ends = make_wal(timeline, 5000)
     damaged, decoded, backlog = bytearray(wal), [], asyncio.Event()
     damaged[ends[-10] - start + 100] ^= 0xFF
