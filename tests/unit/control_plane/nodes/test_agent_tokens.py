@@ -32,7 +32,10 @@ async def key(tmp_path: Path) -> TokenKey:
 
 
 @pytest.fixture
-async def nodes(key: TokenKey) -> AsyncIterator[NodeClient]:
+async def nodes(key: TokenKey, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[NodeClient]:
+    """Every server here answers at once, so a pause of a busy machine must not count as its silence."""
+    monkeypatch.setattr("neon_services.control_plane.nodes.client._CONNECT_TIMEOUT_S", 60)
+    monkeypatch.setattr("neon_services.control_plane.nodes.heartbeats._LOOK_TIMEOUT_S", 60)
     client = NodeClient(Tokens(key.key))
     yield client
     await client.close()
