@@ -15,6 +15,8 @@ from neon_services.control_plane.state.log import ControlLog
 from neon_services.ground.auth import Scope
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local.services import http
+from tests.manual.shell import Shell
+from tests.manual.transcript import transcript
 from tests.support.control_plane_support import running_whole
 from tests.support.histories import Clients
 from tests.support.upgrade_support import Upgradable, UpgradeFailed
@@ -49,6 +51,11 @@ def stored(project):
 
 def tokens(whole):
     return Tokens(load_pem_private_key(whole.tokens.signing_key.read_bytes(), None))
+
+
+def test_the_example_prints_what_the_manual_shows(whole, tmp_path):
+    api = {"NEON_API_HOST": f"{whole.control.url}/api/v2", "NEON_API_KEY": whole.control.key}
+    transcript("use/major-upgrade.md", Shell(tmp_path, PROJECT=Upgradable(whole).id, **api))
 
 
 def test_a_rehearsal_has_the_committed_data_and_leaves_its_parent_alone(whole):
