@@ -32,8 +32,9 @@ SETTINGS = {
     "synchronous_commit": "on",
     "client_min_messages": "notice",
     "jit": "off",
-    # A million rows already fill these, so a larger undo needs no more memory.
+    # A million rows nearly fill these, so a larger undo needs little more memory.
     "work_mem": "16MB",
+    "hash_mem_multiplier": "1",
     "maintenance_work_mem": "16MB",
     **dict.fromkeys(("enable_hashjoin", "enable_indexscan", "enable_seqscan", "enable_tidscan"), "on"),
     "neon.event_triggers": "off",
