@@ -163,7 +163,7 @@ differential: venv ext ## The same SQL on an endpoint and on stock Postgres (SEE
 stories: lab-check packages venv ext ## Long stories of operators on hosts of the lab, under load (STORIES="recover upgrade", see docs/internals/testing.md)
 	@python -m tests.stories $(STORIES)
 
-bench: venv ext ## Measure what docs/performance.md reports (35 minutes; needs a quiet machine)
+bench: venv ext ## Measure what docs/performance.md reports (40 minutes; needs a quiet machine)
 	python -m tests.benchmarks
 
 ceilings: venv ext ## Project what each service could do with many cores of this machine's speed (2 minutes; needs a quiet machine)
