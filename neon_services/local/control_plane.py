@@ -136,8 +136,8 @@ class ControlPlane:
         self.operate("POST", "/node", pageserver)
         for member in cluster.safekeepers:
             body = {"host": services.HOST, "port": member.pg_port, "http_port": member.http_port}
-            zone = {"availability_zone_id": f"az{member.id}"}
-            self.operate("POST", f"/safekeeper/{member.id}", body | zone)
+            place = {"availability_zone_id": f"az{member.id}", "standalone": len(cluster.safekeepers) == 1}
+            self.operate("POST", f"/safekeeper/{member.id}", body | place)
         body = {"url": self._agent_url, "pg_versions": sorted(services.installed_majors())}
         self.operate("POST", "/compute_host/compute1", body)
 

@@ -24,7 +24,7 @@ from neon_services.local.processes import write_private
 
 RECORD = "default-project.json"
 _NEVER = -1
-_FREE_MB_MIN = 400  # each safekeeper has WAL segments of its own, and refuses WAL when little is left
+_FREE_MB_MIN = 400  # the safekeeper refuses WAL when little is left
 #: Testcontainers and other tools wait until the log has this line twice, as the image of Postgres writes it at a first start.
 READY = "database system is ready to accept connections"
 _SET_LOCALE = """

@@ -39,7 +39,8 @@ class LocalCluster(Cluster):
         listen: str = services.HOST,
     ) -> None:
         """Read the state, or make a new one. Raises ConfigError."""
-        self.state = read_state(data / "state.json", majors)
+        # More safekeepers on the container's one volume would protect nothing, and each needs 55 MB of memory.
+        self.state = read_state(data / "state.json", majors, safekeepers=3 if wanted is None else 1)
         if wanted is not None:  # applications rely on these
             self.state.ports |= {"proxy": wanted.port or PORTS["proxy"], "console": PORTS["console"]}
         self.state.ports = choose_ports(self.state.ports, claim)
@@ -52,6 +53,7 @@ class LocalCluster(Cluster):
             major=self.state.pg_major,
             password="",
             port=ports.__getitem__,
+            safekeepers=self.state.safekeepers,
             tokens=tokens,
         )
         mine = (ports[name] for name in ("control plane", "compute agent", "proxy", "proxy http"))
@@ -88,7 +90,8 @@ class LocalCluster(Cluster):
 
     def start(self) -> None:
         """Start everything, and return when Postgres serves. Raises ServiceFailed."""
-        print("starting the control plane, the storage broker, three safekeepers, the pageserver and the proxy")
+        safekeepers = "a safekeeper" if len(self.safekeepers) == 1 else "three safekeepers"
+        print(f"starting the control plane, the storage broker, {safekeepers}, the pageserver and the proxy")
         for note in self._wanted.notes if self._wanted else ():
             print(f"note: {note}")
         self.control.start(self._start, with_proxy=self._default is None, key=self._wanted.api_key if self._wanted else "")

@@ -80,19 +80,20 @@ class State:
     pg_major: int
     ports: dict[str, int]
     created: bool = False  # the timeline is on the pageserver and on all safekeepers
+    safekeepers: int = 3
 
     def save(self, path: Path) -> None:
         """Write it durably."""
         replace_durably(path, json.dumps(asdict(self), indent=2).encode() + b"\n")
 
 
-def read_state(path: Path, majors: Sequence[int]) -> State:
-    """The state of an earlier start, or a new one with the newest Postgres of these majors.
+def read_state(path: Path, majors: Sequence[int], safekeepers: int = 3) -> State:
+    """The state of an earlier start, or a new one with the newest Postgres of these majors and so many safekeepers.
 
     Raises ConfigError when the file is damaged, or of another major.
     """
     if not path.exists():
-        return State(str(TenantId.generate()), str(TimelineId.generate()), max(majors), PORTS)
+        return State(str(TenantId.generate()), str(TimelineId.generate()), max(majors), PORTS, safekeepers=safekeepers)
     try:
         state = State(**json.loads(path.read_text()))
         state.ports = {name: int(state.ports.get(name, port)) for name, port in PORTS.items()}

@@ -80,6 +80,7 @@ class Safekeeper(_Part):
     http_port: int
     zone: str = ""
     scheduling: Scheduling = "active"
+    standalone: bool = False  #: while no other safekeeper is registered, it may be the only member of a timeline
 
 
 class ComputeHost(_Part):

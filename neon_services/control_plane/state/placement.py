@@ -75,7 +75,8 @@ def choose_pageserver(
 def choose_safekeepers(state: State) -> list[int]:
     """Three safekeepers in as many zones as there are, those with the fewest timelines first. Raises NoRoom."""
     load, chosen = timelines_by_safekeeper(state), list[int]()
-    while len(chosen) < SAFEKEEPERS_PER_TIMELINE:
+    is_standalone = [node.standalone for node in state.safekeepers.values()] == [True]  # as in the container
+    while len(chosen) < (1 if is_standalone else SAFEKEEPERS_PER_TIMELINE):
         chosen.append(choose_substitute(state, chosen, load))
     return sorted(chosen)
 

@@ -14,6 +14,7 @@ from urllib.parse import quote
 import psycopg
 import pytest
 
+from neon_services.local.processes import SCRIPTS
 from neon_services.local.services import http
 from tests.manual import documented
 from tests.support.cluster import free_port
@@ -82,6 +83,10 @@ def test_a_plain_connection_string_reaches_main_and_a_name_reaches_its_branch(lo
     for url, expected in ((main, "1"), (branch, "2")):
         request = urllib.request.Request(f"{web_of(local)}/sql", b'{"query": "table t"}', {"Neon-Connection-String": url})
         assert str(json.load(urllib.request.urlopen(request))["rows"][0]["n"]) == expected
+
+    assert [log.name for log in local.data.glob("safekeeper*.log")] == ["safekeeper1.log"]
+    status = subprocess.run([SCRIPTS / "neon-admin", "--data", local.data, "status"], capture_output=True, text=True)
+    assert status.returncode == 0, status.stdout + status.stderr
 
     http("POST", f"{api}/branches", {"branch": {"name": "bare"}}, token=KEYS[0])
     both = f"branch=main endpoint={made['endpoints'][0]['id']}"
