@@ -1,5 +1,6 @@
 """The processes of one neon-local directory: how they start and stop, and what the user is told about them."""
 
+import contextlib
 import os
 import shlex
 import subprocess
@@ -100,6 +101,8 @@ class LocalCluster(Cluster):
         if self.state.created and not self.control.projects():  # by a version without a control plane
             self.control.adopt(self)
         self.start_services(self._start)
+        if refusal := self._wal_refusal():
+            raise ConfigError(f"Postgres cannot start, because {refusal}: make room on the volume of {self.base}")
         self._wait_for_tenants()
         print(f"starting Postgres {self.major}")
         try:
@@ -154,8 +157,22 @@ class LocalCluster(Cluster):
                     return process
             os.waitpid(pid, 0)  # an orphan of one of them
 
+    def _wal_refusal(self) -> str | None:
+        """Return why the safekeepers accept no WAL, or None. They share a disk, so the first answer counts."""
+        for safekeeper in self.safekeepers:
+            if safekeeper.process.running:
+                with contextlib.suppress(OSError):  # it is still starting, or hangs
+                    refusal: str | None = services.http("GET", f"{safekeeper.url}/v1/status", timeout=1)["wal_refused"]
+                    return refusal
+        return None
+
     def stop(self) -> None:
         """Stop everything, Postgres first: its last WAL goes to the safekeepers."""
+        if refusal := self._wal_refusal():  # the checkpoint would wait for room
+            print(f"Postgres stops without a checkpoint, because {refusal}. No commit is lost")
+            for process in self.started:
+                process.kill()
+            return
         killed: list[str] = []
         first = [self.control.agent, self.control.proxy, self.control.process]
         for process in [*first, *(other for other in reversed(self.started) if other not in first)]:

@@ -2,8 +2,10 @@
 
 import gzip
 import json
+import os
 import re
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -17,6 +19,7 @@ import pytest
 from neon_services.local.processes import SCRIPTS
 from neon_services.local.services import http
 from tests.manual import documented
+from tests.support import full_disk
 from tests.support.cluster import free_port
 from tests.support.local_support import execute
 from tests.support.local_support import local as local
@@ -159,3 +162,23 @@ def test_a_directory_that_was_made_without_it_is_left_alone(local, port):
     (local.data / "remote").mkdir(parents=True)
     local.data.chmod(0o777)
     assert "was made without --postgres-env" in refusal(local.argv)
+
+
+def test_on_a_nearly_full_volume_it_stops_at_once_and_a_start_asks_for_room(local, port):
+    local.data.mkdir()
+    assert full_disk.mount(local.data, "size=2g", "mode=777")
+    try:
+        local.start()
+        execute(connect_string(port), "create table t as select 1 as n")
+        with (local.data / "filler").open("wb") as filler:
+            os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(local.data).free - (40 << 20))
+        wait_until(lambda: "WAL is refused" in (local.data / "safekeeper1.log").read_text(), "the safekeeper's refusal")
+        stop(local)
+        assert "Postgres stops without a checkpoint" in local.text
+        assert "make room" in refusal(local.argv)
+        (local.data / "filler").unlink()
+        local.start()
+        assert execute(connect_string(port), "update t set n = n + 1 returning n") == [(2,)]
+    finally:
+        local.close()
+        subprocess.run(["umount", "--lazy", local.data], check=True)
