@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from tests.clients import INSTALLED, install_neonctl
+from tests.container import EARLIER_IMAGE
 from tests.manual import REPOSITORY, documented, example_files
 from tests.manual.shell import Shell
 from tests.manual.transcript import transcript
@@ -29,8 +30,8 @@ def podman(*arguments, status=0):
     return done.stdout + (done.stderr if status else "")
 
 
-def run(*options, command=()):
-    podman("run", "--detach", "--name=db", "--env=POSTGRES_PASSWORD=secret", *PUBLISHED, *options, "neon-local", *command)
+def run(*options, image="neon-local", command=()):
+    podman("run", "--detach", "--name=db", "--env=POSTGRES_PASSWORD=secret", *PUBLISHED, *options, image, *command)
 
 
 def wait_healthy():
@@ -135,6 +136,26 @@ def test_the_data_is_where_pgdata_says_also_in_a_directory_of_root(tmp_path):
         assert execute(URL, "select count(*) from pg_tables where schemaname = 'public'") == [(number,)]
         assert podman("top", "db", "user").split().count("root") == 1, "only the first process, which passes signals on"
         podman("rm", "--force", "db")
+
+
+def test_the_volume_of_an_earlier_image_opens_after_a_kill(shell):
+    options = ("--volume=db:/var/lib/postgresql/data", f"--env=NEON_API_KEY={KEY}")
+    shell.environment |= {"NEON_API_HOST": "http://127.0.0.1:14480/api/v2", "NEON_API_KEY": KEY}
+    run(*options, image=EARLIER_IMAGE)
+    wait_healthy()
+    execute(URL, "create table t as select generate_series(1, 10000) n")
+    shell.run("neonctl branches create --name half")
+    on_branch = f"{URL}?options=branch%3Dhalf"
+    execute(on_branch, "delete from t where n > 5000")
+    podman("rm", "--force", "--time=0", "db")
+
+    run(*options)
+    wait_healthy()
+    for url, rows in ((URL, 10000), (on_branch, 5000)):
+        execute(url, "insert into t values (0)")
+        assert execute(url, "select count(*), sum(n) from t") == [(rows + 1, rows * (rows + 1) // 2)]
+    shell.run("neonctl branches create --name later")
+    assert execute(f"{URL}?options=branch%3Dlater", "select count(*) from t") == [(10001,)]
 
 
 def test_it_stops_also_in_its_first_moment():
