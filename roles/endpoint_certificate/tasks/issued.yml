@@ -2,7 +2,7 @@
   ansible.builtin.slurp:
     src: "{{ __endpoint_certificate_copy }}"
   register: __endpoint_certificate_asked
-  delegate_to: "{{ groups.control_plane | first }}"
+  delegate_to: "{{ (groups.control_plane | default([]) + [inventory_hostname]) | first }}" # evaluated even if the task is skipped
   failed_when: false # the next task names the fix
   when: __endpoint_certificate_chain is falsy
 

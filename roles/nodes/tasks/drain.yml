@@ -4,7 +4,7 @@
     pageserver: "{{ item.id }}"
     tokens: "{{ cluster_operator_tokens }}"
   become: true # to let others see that it was begun
-  delegate_to: "{{ ([inventory_hostname] | intersect(__nodes_control_planes) + __nodes_control_planes) | first }}"
+  delegate_to: "{{ ([inventory_hostname] | intersect(__nodes_control_planes) + __nodes_control_planes + [inventory_hostname]) | first }}"
   when: __nodes_control_planes | length > 0
   loop: "{{ cluster_topology.pageservers | selectattr('name', 'in', cluster_machine.instances) }}"
   loop_control:

@@ -47,3 +47,12 @@ def test_a_run_limited_to_other_hosts_asks_the_control_plane_where_it_is(tmp_pat
     for limited_to in ("k1", "c1"):
         said = say(tmp_path, inventory, "nodes_control_plane", hosts=limited_to, gather_facts=False, vars_files=files)
         assert "http://10.213.0.1:1234" in said
+
+
+@pytest.mark.long
+def test_tasks_for_a_control_plane_can_be_skipped_in_a_cluster_without_one(tmp_path: Path) -> None:
+    """Ansible evaluates delegate_to before the condition."""
+    inventory = {"pageservers": {"hosts": {"p1": {}}}}
+    files = {"endpoint_certificate": "issued", "nodes": "drain"}
+    tasks = [{"import_role": {"name": role, "tasks_from": file}, "when": False} for role, file in files.items()]
+    assert "the end" in say(tmp_path, inventory, "'the end'", hosts="all", gather_facts=False, pre_tasks=tasks)
