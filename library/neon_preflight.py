@@ -236,6 +236,15 @@ packages:
   returned: always
   type: list
   elements: str
+configured:
+  description: The paths of the files and directories that are directly in O(config_dir).
+  returned: always
+  type: list
+  elements: str
+needrestart:
+  description: The text of the cluster's configuration file for needrestart. Empty if the host has none.
+  returned: always
+  type: str
 floating:
   description:
     - Whether a floating address is C(installed), and whether it C(has_keepalived) of release 0.5.0.
@@ -587,6 +596,10 @@ def main() -> None:
     installed = Path(p["config_dir"], "floating-address")
     found["floating"] = floating | {"installed": installed.exists(), "has_keepalived": (installed / "keepalived.conf").exists()}
     found["packages"] = [name for name in ("nftables", "wireguard-tools", "wireguard-go") if installed_version(name)]
+    found["configured"] = sorted(map(str, Path(p["config_dir"]).glob("*")))
+    found["needrestart"] = "".join(
+        path.read_text(errors="replace") for path in Path("/etc/needrestart/conf.d").glob("neon.conf")
+    )
     found["empty_store"] = not found["runs"] and not unreachable and empty_store(p["store"], p["objects"])
     # A default that the operator has not chosen would be reported again, as a major that every other host lacks.
     found |= {"pg_versions": [], "pg_removed": []} if left_out else majors(p["pg_versions"], codename)

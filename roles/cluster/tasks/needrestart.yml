@@ -3,5 +3,7 @@
   neon_files:
     files:
       - path: /etc/needrestart/conf.d/neon.conf
-        content: "{{ lookup('ansible.builtin.file', 'needrestart/neon.conf', rstrip=false) }}"
-  when: cluster_machine.leader
+        content: "{{ __cluster_needrestart }}"
+  when: cluster_machine.leader and __cluster_seen.needrestart | default('') != __cluster_needrestart
+  vars:
+    __cluster_needrestart: "{{ lookup('ansible.builtin.file', 'needrestart/neon.conf', rstrip=false) }}"

@@ -4,6 +4,7 @@
     argv: [systemctl, stop, neon-acme-*]
     removes: "{{ __endpoint_certificate_acme_dir }}"
   register: __endpoint_certificate_stopped
+  when: __cluster_seen.configured is undefined or __endpoint_certificate_acme_dir | normpath in __cluster_seen.configured
 
 # The directory goes last, so that the next run finishes one that was cut off.
 - name: Remove the ACME units, the certificate's copy and the DNS credentials # noqa: no-handler

@@ -5,3 +5,4 @@
       umask 077 && /usr/local/sbin/neon-api-key --name 'ansible on {{ inventory_hostname }}' > {{ projects_api_key_file }}.new &&
       sync {{ projects_api_key_file }}.new && mv {{ projects_api_key_file }}.new {{ projects_api_key_file }}
     creates: "{{ projects_api_key_file }}"
+  when: projects_api_key_file not in __cluster_seen.configured | default([])
