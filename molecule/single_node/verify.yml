@@ -91,6 +91,7 @@
         - unit/__init__.py
         - unit/wal/__init__.py
         - unit/wal/stock_postgres.py
+        - unit/wal/wal_builder.py
 
     - name: Find the installed release
       ansible.builtin.find:
