@@ -1,7 +1,7 @@
 """New timelines of an attached tenant: made by initdb, or branched from another one.
 
 Invariants: a timeline exists exactly when its index is in remote storage, so creation returns only after the index is there;
-an attempt that failed leaves nothing that a later one could take for its own.
+an attempt that failed may leave a branch's index, so its ancestor keeps what that branch would inherit.
 """
 
 import asyncio
@@ -239,6 +239,7 @@ class TimelineCreation:
             await timeline.uploads.first_index()
             return await newest_generation(self._tenant.node.remote, ancestor.owner)
 
+        ancestor.unconfirmed_branches.setdefault(timeline.timeline_id, set()).add(timeline.ancestor_lsn)
         looking = asyncio.create_task(look())
         try:
             await timeline.uploads.wait()
@@ -250,6 +251,7 @@ class TimelineCreation:
             key = index_key(timeline.owner)
             await self._tenant.node.environment.writes.carry_out(key, self._tenant.node.remote.put(key, deletion_mark()))
             raise ApiError(409, f"the tenant is attached elsewhere with generation {newest}: timelines are created there")
+        del ancestor.unconfirmed_branches[timeline.timeline_id]
 
     def _make_branch(self, timeline_id: TimelineId, ancestor: Timeline, lsn: Lsn) -> Timeline:
         if ancestor.uploads.remote_consistent_lsn < lsn:

@@ -103,6 +103,8 @@ class Timeline:
         self.ancestor = ancestor
         self.ancestor_lsn = index.ancestor_lsn
         self.branches: set[Timeline] = set()  #: timelines that began in this one: it keeps what they inherit
+        #: Where branches begin whose creation has not succeeded. The next attachment may find their index in the bucket.
+        self.unconfirmed_branches: dict[TimelineId, set[Lsn]] = {}
         self.eras: tuple[Era, ...] = () if ancestor is None else ancestor.eras
         if ancestor is not None:
             ancestor.branches.add(self)

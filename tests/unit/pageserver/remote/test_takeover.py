@@ -18,6 +18,7 @@ from neon_services.pageserver.maintenance.orphans import delete_unnamed_objects
 from neon_services.pageserver.remote import takeover
 from neon_services.pageserver.remote.index_part import find_indexes, newest_generation
 from neon_services.pageserver.tenants import tenant as tenant_module
+from neon_services.pageserver.tenants import timeline_creation
 from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard
 from tests.unit.pageserver.remote.support import CONF, rewrite, write
 
@@ -193,6 +194,34 @@ async def test_the_older_one_makes_no_branch_of_what_the_newer_one_may_forget(tm
     again = await third.attach(shard, 3)
     assert set(again.timelines) == {main.timeline_id} and not again.damaged
     await third.crash()
+
+
+async def test_a_branch_whose_creation_failed_after_its_upload_keeps_its_history(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    async def no_answer(*_: Any) -> int:
+        raise RemoteStorageError("the bucket does not answer")
+
+    shard, branch = new_shard(), TimelineId.generate()
+    first = Engine(tmp_path / "first", node_conf=CONF)
+    tenant = await first.attach(shard, 1)
+    main = await tenant.create_timeline(TimelineId.generate(), pg_version=15)
+    await write(main, 2)
+    lsn = main.last_record_lsn
+    expected = await main.get_many([0], [2], lsn)
+    monkeypatch.setattr(timeline_creation, "newest_generation", no_answer)
+    with pytest.raises(RemoteStorageError):
+        await tenant.create_timeline(branch, pg_version=15, ancestor=main.timeline_id, start_lsn=lsn)
+    await write(main, 3)
+    await rewrite(main)
+    assert main.retention.cutoff_lsn > lsn
+    await main.uploads.wait(10)
+    await first.crash()
+    second = Engine(tmp_path / "second", first.remote, CONF)
+    again = await second.attach(shard, 2)
+    repeated = await again.create_timeline(branch, pg_version=15, ancestor=main.timeline_id, start_lsn=lsn)
+    assert await repeated.get_many([0], [2], lsn) == expected
+    await second.crash()
 
 
 async def test_a_branch_that_appears_during_the_takeover_is_taken_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
