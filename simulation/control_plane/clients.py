@@ -325,9 +325,15 @@ class Clients:
         if free and self.random.random() < 0.4:
             wish["branch_id"] = self.random.choice(free)
 
-        def told(state: State, _: Any) -> bool:
+        judge = self.world.judge
+        since = len(judge.states) - 1
+
+        def told(state: State, answer: Any) -> bool:
             found = state.projects[project_id].endpoints.get(endpoint_id) if project_id in state.projects else None
-            return found is not None and found.pg_settings == wish["pg_settings"]
+            allowed = [wish["pg_settings"]]
+            if judge.shared_an_entry(since, f"change endpoint {endpoint_id}"):
+                allowed.append(answer["endpoint"]["settings"]["pg_settings"])
+            return found is not None and found.pg_settings in allowed
 
         self.world.stats.endpoints += await self._ask(
             "PATCH", f"/{project_id}/endpoints/{endpoint_id}", {"endpoint": wish}, told

@@ -55,6 +55,7 @@ class Judge:
         self.world = world
         self.states = [State()]  #: by the number of the last entry
         self._documents: list[Document] = [{}]
+        self._entries = [""]  # the names of each entry's decisions
         self._attached: dict[tuple[str, int], Pageserver] = {}
         self._attached_s: dict[tuple[str, int], float] = {}  # when that was
         self._memberships: dict[tuple[Name, int], Any] = {}
@@ -69,6 +70,10 @@ class Judge:
     def was(self, since: int, holds: Callable[[State], bool]) -> bool:
         """Whether something was decided after an entry."""
         return any(holds(state) for state in self.states[since:])
+
+    def shared_an_entry(self, since: int, what: str) -> bool:
+        """Whether a later entry has several decisions of this name. The log then shows only the result of the last one."""
+        return any(entry.count(f"{what} (decision") > 1 for entry in self._entries[since + 1 :])
 
     def project_of(self, tenant: str) -> Project | None:
         """A tenant's project; None when it is gone, or to go."""
@@ -103,6 +108,7 @@ class Judge:
                 self.world.fail("a decision lands once", "%s repeats %s", key, what)
             self._decisions[what] = True
         self._documents.append(apply_patch(self._documents[-1], body["patch"]))
+        self._entries.append(body["what"])
         self.states.append(msgspec.convert(self._documents[-1], State, str_keys=True))
         self.world.trace("entry %d by %s: %s", number, body["by"], body["what"])
         self._check_state(self.states[-2], self.states[-1])
