@@ -148,6 +148,11 @@ class BrokerClient:
                 await call
             except asyncio.InvalidStateError:
                 await call  # the broker ended the stream: its status says why
+            except grpc.aio.AioRpcError as error:
+                # If the broker ends the stream during a write, grpc replaces its status. A stream without writes learns it.
+                if error.code() == grpc.StatusCode.INTERNAL:
+                    await self._method("stream_unary", "PublishSafekeeperInfo")(iter(()), timeout=PUBLISH_TIMEOUT_S)
+                raise
             finally:
                 call.cancel()
 

@@ -65,6 +65,18 @@ async def test_grpc(closed: tuple[BrokerServer, TokenKey]) -> None:
     await client.close()
 
 
+async def test_a_refusal_that_arrives_during_a_write_keeps_its_status(closed: tuple[BrokerServer, TokenKey]) -> None:
+    async def infos() -> AsyncIterator[Any]:
+        for _ in range(100_000):
+            yield info(TTID, 1)
+
+    client = BrokerClient(f"http://127.0.0.1:{closed[0].port}")
+    for _ in range(50):
+        with pytest.raises(BrokerError, match="UNAUTHENTICATED"):
+            await client.publish_infos(infos())
+    await client.close()
+
+
 async def test_http(closed: tuple[BrokerServer, TokenKey]) -> None:
     broker, key = closed
     async with aiohttp.ClientSession() as session:
