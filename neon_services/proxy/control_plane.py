@@ -237,6 +237,10 @@ class ControlPlane:
         times = sorted(self._reacted_at.values())
         return min(times[len(times) // 2], self._answered_at)
 
+    def hears_quorum(self) -> bool:
+        """Whether a control plane with a quorum has answered the last question. Readiness reacts only seconds later."""
+        return any(not self._misses[url] and not self._cut_off[url] for url in self._news)
+
     def why_not_ready(self) -> str:
         """Why clients had better use another proxy; empty if they need not."""
         heard = {url: news for url, news in self._news.items() if self._misses[url] < _MISSES_OF_READY}

@@ -1,7 +1,8 @@
 """Decides whether this host may hold the floating address. The service that adds the address obeys the resulting lease.
 
 Each proxy asks the others twice a second what they know. Silence is only evidence about a link, so a proxy takes the address
-only while it reaches most control planes, and while neither it nor any proxy that it reaches hears a holder.
+only while it reaches most control planes, one of which has a quorum of safekeepers, and while neither it nor any proxy that it
+reaches hears a holder.
 
 Invariant: the lease of a holder that is cut off ends before the others stop waiting for it.
 """
@@ -91,7 +92,8 @@ class Election:
             peer.silent_s += _TICK_S
         self._fit_s = self._fit_s + _TICK_S if self.is_in_touch() and not self._control_plane.why_not_ready() else 0
         may_take = self._is_candidate() and self._fit_s >= _SETTLE_S + _NOTICE_S and self.is_vacant()
-        self._waited_s = self._waited_s + _TICK_S if may_take else 0
+        # A host that is cut off together with most control planes is still ready when the holder has been silent long enough.
+        self._waited_s = self._waited_s + _TICK_S if may_take and self._control_plane.hears_quorum() else 0
         is_outranked = self._is_here() and any("" < report.holder < self._name for report in self._fresh_reports())
         self._outranked_s = self._outranked_s + _TICK_S if is_outranked else 0
 

@@ -12,6 +12,7 @@ import time
 import pytest
 
 from neon_services.control_plane.nodes import observations, verdicts, witnesses
+from neon_services.proxy.control_plane import ControlPlane
 from neon_services.proxy.election import Election
 from simulation.checker import InvariantViolation
 from simulation.failover.scenarios import ENUMERATED, KINDS, Scenario, isolated
@@ -22,6 +23,7 @@ from tests.releases import RELEASES, REPOSITORY, released_tree
 FIRST = ENUMERATED + (seeds.requested() or 0)
 ONE_WAY, ISOLATED = 0b1, 0b10111  # seeds: host1 cannot send to host2; host1 has only the bucket
 HOSTS = ["host1", "host2", "host3"]
+ALONE_WITH_THE_CONTROL_PLANE = Scenario("few", HOSTS, isolated("host3", HOSTS), control_planes=1)
 WITHOUT_ADDRESS = """
 class Address:
     def __init__(self, world): pass
@@ -57,6 +59,11 @@ def test_an_isolated_host_moves_nothing_and_its_proxy_is_not_ready():
 
 
 @pytest.mark.long
+def test_a_host_that_is_cut_off_with_the_only_control_plane_does_not_take_the_address():
+    assert World(0, scenario=ALONE_WITH_THE_CONTROL_PLANE).run().address_moves == 0
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [ONE_WAY, ISOLATED])
 def test_release_0_4_0_fails(tmp_path, seed):
     """Its nodes get the witness, which its control planes do not ask. It has no floating address."""
@@ -82,7 +89,7 @@ def test_release_0_4_0_fails(tmp_path, seed):
         (witnesses.Witnesses, "is_behind", False, 66),
         (witnesses.Witnesses, "notice_stall", lambda _: None, Scenario("power", HOSTS, victim="host1")),
         (verdicts, "_lasting_fault", lambda *_: None, Scenario("hung disk", HOSTS, victim="host1")),
-        (Election, "is_in_touch", lambda _: True, Scenario("links", HOSTS, isolated("host2", HOSTS))),
+        (ControlPlane, "hears_quorum", lambda _: True, ALONE_WITH_THE_CONTROL_PLANE),
         (Election, "_fresh_reports", lambda _: [], ONE_WAY),
         (Election, "_reached_most_proxies_at", lambda _: time.monotonic(), ISOLATED),
     ],

@@ -1,0 +1,30 @@
+"""A candidate's conditions, one at a time. In the failover simulation every host has a proxy, so they hide each other."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from neon_services.proxy.election import Election
+
+HEALTHY = {"reached_most_at": time.monotonic, "hears_quorum": lambda: True, "why_not_ready": lambda: ""}
+
+
+def takes_the_address(control_plane):
+    election = Election("one", ["http://two", "http://three"], SimpleNamespace(**control_plane), is_here=lambda: False)
+    for _ in range(100):  # 25 s in which both peers are silent
+        election._count_tick()
+    return election._lease_of_candidate() > 0
+
+
+def test_a_healthy_proxy_takes_the_address_although_all_other_proxies_are_silent():
+    assert takes_the_address(HEALTHY)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [{"reached_most_at": lambda: time.monotonic() - 3}, {"hears_quorum": lambda: False}, {"why_not_ready": lambda: "a reason"}],
+    ids=",".join,
+)
+def test_each_doubt_about_its_own_links_keeps_a_proxy_from_the_address(fault):
+    assert not takes_the_address(HEALTHY | fault)
