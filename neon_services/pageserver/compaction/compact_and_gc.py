@@ -81,8 +81,7 @@ async def _forget(timeline: Timeline, horizon_bytes: int) -> list[Layer]:
     cutoff = await _cutoff(timeline, horizon_bytes)
     kept = timeline.retention.advance(cutoff, time.time_ns() // 1_000_000)
     timeline.publish_layers()
-    unconfirmed = [lsn for lsns in timeline.unconfirmed_branches.values() for lsn in lsns]
-    kept += [branch.ancestor_lsn for branch in timeline.branches] + unconfirmed
+    kept += timeline.branch_points()
     layer_map, find = timeline.layer_map, books_of(timeline).garbage.find
     cutoff = timeline.retention.cutoff_lsn
     removed = await run_to_end(layer_map.environment.writers, find, layer_map.view, layer_map.listing, cutoff, kept)

@@ -52,8 +52,7 @@ KeyRange = tuple[int, int]
 class Verified(Source, Protocol):
     """What this needs of a timeline."""
 
-    @property
-    def branches(self) -> Set[Readable]: ...
+    def branch_points(self) -> list[Lsn]: ...
 
 
 class Verification:
@@ -65,7 +64,7 @@ class Verification:
         self._before = Snapshot(timeline, draft.base, in_memory)
         self._after = Snapshot(timeline, draft.view, [layer for layer in in_memory if layer is not flushed])
         self._cutoff_lsn = max(timeline.retention.cutoff_lsn, timeline.ancestor_lsn)
-        held = (*timeline.retention.leased_lsns(), *(branch.ancestor_lsn for branch in timeline.branches))
+        held = (*timeline.retention.leased_lsns(), *timeline.branch_points())
         self._boundaries = {self._cutoff_lsn, timeline.last_record_lsn, *(x for x in held if x >= timeline.ancestor_lsn)}
 
     def _retained_from(self, lsn: Lsn) -> list[Lsn]:

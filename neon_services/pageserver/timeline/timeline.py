@@ -164,6 +164,11 @@ class Timeline:
         """Everything up to here is in synced local layer files."""
         return self._flusher.disk_consistent_lsn
 
+    def branch_points(self) -> list[Lsn]:
+        """The LSNs at which its branches begin, including those whose creation has not succeeded."""
+        unconfirmed = [lsn for lsns in self.unconfirmed_branches.values() for lsn in lsns]
+        return [branch.ancestor_lsn for branch in self.branches] + unconfirmed
+
     def lineage(self) -> "list[Timeline]":
         """This timeline, then its ancestors."""
         found = [self]

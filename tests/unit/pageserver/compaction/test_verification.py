@@ -105,7 +105,7 @@ BUGS = {
     "a merge hides a delta": (plan._oldest, "deltas[:count]", "[deltas[0], deltas[-1]]", "history"),
     "an image drops the last page": (image_creation._existing, "< blocks[number]", "+ 1 < blocks[number]", "block 23 of"),
     "an image has old pages": (image_creation._prepare, "name.lsn_start", "name.lsn_start - 8 * 82", "another value"),
-    "GC forgets branches": (compact_and_gc._forget, "in timeline.branches", "in ()", "needs a layer"),
+    "GC forgets branches": (compact_and_gc._forget, "timeline.branch_points()", "[]", "needs a layer"),
     "GC forgets leases": (compact_and_gc._forget, "kept +=", "kept =", "needs a layer"),
     "a detach skips partitions": (detach._inherit, "key = KEY_MIN", "key = 1 << 120", "still needs the ancestor"),
     "the tree drops a layer": (LayerTree.changed, "in add}", "in list(add)[:2]}", "layer map"),
