@@ -59,7 +59,7 @@ class Service(Process):
             http("GET", url)
             return True
 
-        wait_until(answers, f"{self.name} at {url}", 20)
+        wait_until(answers, f"{self.name} at {url}")
 
 
 class Node(Service):
