@@ -120,7 +120,7 @@ test-other-major: lab-check packages venv ## Owner, API, restart and differentia
 	@tools/part "other major: real processes" python -m tests.suites.other_release pytest -q $(PARALLEL) -m "not long" $(OTHER_MAJOR_TESTS)
 	@tools/part "other major: differential" $(MAKE) --no-print-directory differential OTHER_RELEASE=yes SEED=$(or $(NEON_SEED),3) STEPS=60 SHRINK=0
 
-test-major: venv ## Owner, API, restart and library tests on any Postgres major: MAJOR=18 (needs micromamba)
+test-major: lab-check venv ## Owner, API, restart and library tests on any Postgres major: MAJOR=18 (needs micromamba)
 	python -m tests.majors $(MAJOR) pytest -q $(PARALLEL) -m "not long" $(MAJOR_TESTS) $(if $(filter 16,$(MAJOR)),$(NO_POSTGIS))
 
 # Without shrinking, which takes longer than CI may.
@@ -136,14 +136,14 @@ shards: venv ## List the shards, and what CI runs for this commit
 affected: $(UNLESS_LISTING) ## List and run the quick parts that the working tree's changes call for (BASE=commit, LIST=yes)
 	@$(if $(ONLY_LIST),,tools/part --run) python -m tests.shards --affected $(if $(BASE),--base "$(BASE)") $(if $(ONLY_LIST),--list)
 
-flaky: packages venv ext ## Look for tests that depend on luck: 5 shuffled ROUNDS on busy cores, and 50 REPEATS of tests with threads or deadlines
+flaky: lab-check packages venv ext ## Look for tests that depend on luck: 5 shuffled ROUNDS on busy cores, and 50 REPEATS of tests with threads or deadlines
 	@tools/part --run python -m tests.flaky $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(REPEATS),--repeats $(REPEATS))
 
 release-gate: $(UNLESS_LISTING) ## What a release must pass on one clean commit; it resumes (PARTS="name ..." runs only these, LIST=yes nothing)
 	@python -m tests.shards.gate $(PARTS) $(if $(ONLY_LIST),--list)
 
 rotation: $(UNLESS_LISTING) ## The parts outside the gate, the oldest result first (MINUTES=300 of one core, LIST=yes)
-	@python -m tests.shards.gate --rotate $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY_LIST),--list)
+	@python -m tests.shards.gate --rotate $(PARTS) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY_LIST),--list)
 
 test-all: test packages ## Everything: make test and every shard, without recording results (hours)
 	@tools/part --run python -m tests.shards --all

@@ -3,11 +3,13 @@
 Such a test is recognized by what it does while it runs, because most reach their threads and timers through the product.
 """
 
+import argparse
 import asyncio
 import contextlib
 import gc
 import itertools
 import random
+import socket
 import subprocess
 import threading
 import time
@@ -28,15 +30,23 @@ _WATCHED: tuple[tuple[Any, str], ...] = (
     (time, "sleep"),
     (asyncio.BaseEventLoop, "call_at"),
     (asyncio.Timeout, "reschedule"),
+    (socket.socket, "settimeout"),
     (subprocess.Popen, "_remaining_time"),
 )
 #: A busy machine stops a process for this long only rarely, so each repetition does it on purpose, before a few callbacks.
 _STALL_S, _STALLS = 0.1, 2
 
 
+def _times(text: str) -> int:
+    if not text.isdecimal() or not int(text):
+        raise argparse.ArgumentTypeError("it takes a number above 0")
+    return int(text)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--shuffle", type=int, metavar="SEED", help="run the files, and the unit tests of each, in another order")
-    parser.addoption("--repeat-timed", type=int, metavar="TIMES", help="of each test with threads, the collector or a deadline")
+    parser.addoption("--repeat-timed", type=_times, help="how often to run each test with threads, the collector or a deadline")
+    parser.addoption("--repeat", type=_times, help="how often to run every test")
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
@@ -93,13 +103,15 @@ def _stalling(before: Collection[int]) -> Iterator[Iterator[int]]:
 
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
     """One failure ends the repetition. Only the last run is reported, because pytest keeps all reports with their output."""
-    if (times := item.config.getoption("repeat_timed")) is None:
+    always, if_timed = (item.config.getoption(name) for name in ("repeat", "repeat_timed"))
+    if not always and not if_timed:
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     with _watching() as used, _stalling(()) as numbers:
         reports = runtestprotocol(item, log=False, nextitem=nextitem)
     callbacks, chance = next(numbers), random.Random(f"{seeds.current()} {item.nodeid}")
-    for left in reversed(range(times - 1 if used else 0)):
+    times = always or (if_timed if used else 1)
+    for left in reversed(range(times - 1)):
         if any(report.failed for report in reports):
             break
         item._report_sections.clear()

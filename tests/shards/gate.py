@@ -10,6 +10,7 @@ import fcntl
 import itertools
 import os
 import select
+import shutil
 import signal
 import subprocess
 import sys
@@ -31,10 +32,18 @@ _GRACE_S = 2
 #: These variables change what tests do, and a result must depend on the commit alone.
 _VARIABLES = ("NEON_", "PYTEST_", "MOLECULE_", "CLUSTER_SEQUENCE", "MAKEFLAGS", "PYTHONHASHSEED")
 _OPTIONS = {"KEEP", "KILLS", "OTHER_RELEASE", "REPEATS", "ROUNDS", "SCRIPT", "SECONDS", "SEED", "SHARD", "STEPS"}
+#: The parts install everything else that they need.
+_PROGRAMS = ("micromamba", "go")
 
 
 class Refusal(Exception):
     """The gate cannot run. The text names the cause and the fix."""
+
+
+def require_programs() -> None:
+    """A part would fail without them, and that failure would count against the commit."""
+    if missing := [name for name in _PROGRAMS if not shutil.which(name)]:
+        raise Refusal(f"some parts need {' and '.join(missing)}: install that, or add its directory to PATH")
 
 
 def _cores(part: Part) -> int:
@@ -73,8 +82,11 @@ class Gate:
     def _current_commit(self) -> str:
         return self._git("log", "-1", "--format=%H", "--", ".", f":!{self._file}")[:12]
 
+    def changed_files(self) -> str:
+        return self._git("status", "--porcelain", "--untracked-files=all", "--", ".", f":!{self._file}")
+
     def require_clean_tree(self) -> None:
-        if changed := self._git("status", "--porcelain", "--untracked-files=all", "--", ".", f":!{self._file}"):
+        if changed := self.changed_files():
             raise Refusal(f"a result belongs to a commit, and these files differ from it. Commit or remove them:\n{changed}")
         if self._current_commit() != self.commit:
             raise Refusal(f"the clone has left the commit {self.commit} during the run: use a clone that nobody works in")
@@ -180,6 +192,10 @@ def report(gate: Gate) -> bool:
     print(f"== {gate.commit} {'may not be released' if objections else 'may be released'}")
     for reason, names in objections.items():
         print(textwrap.fill(f"These parts {reason}: {' '.join(names)}", 128, subsequent_indent="  ", break_on_hyphens=False))
+    if any(result.outcome == FAILED for result in gate.results.values()):
+        print("`make shard SHARD=name` runs a failed part without recording a result. The output of parts is in build/logs.")
+    if gate.changed_files():
+        print("The working tree differs from that commit (git status), and these results say nothing about its changes.")
     return not objections
 
 
@@ -192,6 +208,8 @@ def _arguments(known: Mapping[str, Part], words: Sequence[str]) -> argparse.Name
     arguments = parser.parse_args(words)
     if unknown := [name for name in arguments.names if name not in known]:
         parser.error(f"there is no part {', '.join(unknown)}: `make release-gate LIST=yes` lists them")
+    if arguments.names and arguments.rotate:
+        parser.error("a rotation chooses its own parts: `make release-gate PARTS=...` runs any part by its name")
     if arguments.minutes < 1:
         parser.error("--minutes takes a number above 0")
     return arguments
@@ -234,6 +252,8 @@ def main() -> int:
         except BlockingIOError:
             sys.exit("error: another gate or rotation runs in this clone: wait for it, or use another clone")
         try:
+            if "--list" not in sys.argv:
+                require_programs()
             rotating = [part for part in PARTS.values() if part not in GATE]
             return not carry_out(Gate(REPOSITORY, GATE, rotating, [*RELEASES.values()][-1]), sys.argv[1:])
         except Refusal as refusal:

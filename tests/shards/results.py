@@ -34,8 +34,10 @@ class Result:
 
 def read(path: Path) -> dict[str, Result]:
     """Return the results by part. Ends the process at a line that is not a result, such as the mark of a merge conflict."""
+    if not path.exists():
+        raise SystemExit(f"error: {path} is missing: restore it with git checkout")
     found = {}
-    for number, line in enumerate(path.read_text().splitlines(), 1):
+    for number, line in enumerate(path.read_text(errors="replace").splitlines(), 1):
         match line.split():
             case [] | ["#", *_]:
                 continue

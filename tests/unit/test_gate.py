@@ -101,11 +101,27 @@ def test_an_interrupted_run_goes_on_with_the_parts_that_had_not_ended(clone, mon
 
 
 @pytest.mark.parametrize("name", ["source", "untracked"])
-def test_a_tree_that_differs_from_its_commit_is_refused(clone, name):
+def test_a_tree_that_differs_from_its_commit_is_refused(clone, name, capsys):
+    assert clone.run("--list") == (True, []) and "differs" not in capsys.readouterr().out
     (clone.path / name).write_text("changed")
     with pytest.raises(Refusal, match=name):
         clone.run()
-    assert clone.run("--list") == (True, [])
+    assert clone.run("--list") == (True, []) and "The working tree differs" in capsys.readouterr().out
+
+
+def test_a_missing_program_stops_the_gate_before_a_part_can_fail_for_it(monkeypatch, tmp_path):
+    (tmp_path / "go").symlink_to("/bin/true")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(Refusal, match="some parts need micromamba: install"):
+        gate.require_programs()
+    (tmp_path / "micromamba").symlink_to("/bin/true")
+    gate.require_programs()
+
+
+def test_a_rotation_refuses_the_names_of_parts(clone, capsys):
+    with pytest.raises(SystemExit):
+        clone.run("--rotate", "a")
+    assert "a rotation chooses its own parts" in capsys.readouterr().err
 
 
 def test_a_part_during_which_the_tree_changes_gets_no_result(clone):
@@ -154,6 +170,12 @@ def test_the_rotation_takes_the_oldest_results_that_fit(clone):
 def test_a_damaged_file_of_results_is_refused(clone, text):
     (clone.path / RESULTS).write_text(text)
     with pytest.raises(SystemExit, match=r"line \d, is not a result"):
+        clone.run()
+
+
+def test_a_missing_file_of_results_is_refused(clone):
+    (clone.path / RESULTS).unlink()
+    with pytest.raises(SystemExit, match="is missing: restore it"):
         clone.run()
 
 

@@ -202,6 +202,14 @@ def test_make_flaky_repeats_only_tests_that_depend_on_timing_and_fails_for_one_b
     assert done.returncode == 1 and "1 failed, 4 passed" in done.stdout
 
 
+def test_the_plugin_of_make_flaky_can_repeat_every_test(tmp_path: Path) -> None:
+    shutil.copytree(REPOSITORY / "tests/flaky", tmp_path / "tests/flaky")
+    done = run_pytest(tmp_path, _DEPEND_ON_TIMING, PYTEST_ADDOPTS="-p tests.flaky.plugin --repeat=3")
+    assert Counter(re.findall(r"<(\w+)>", done.stdout)) == dict.fromkeys(
+        ("plain", "thread", "collector", "deadline", "luck"), 3
+    )
+
+
 def test_make_flaky_stalls_the_event_loop_in_a_repetition(tmp_path: Path) -> None:
     shutil.copytree(REPOSITORY / "tests/flaky", tmp_path / "tests/flaky")
     done = run_pytest(tmp_path, _NOTES_STALLS, PYTEST_ADDOPTS="-p tests.flaky.plugin --repeat-timed=3")
