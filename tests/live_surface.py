@@ -99,7 +99,9 @@ async def _of_mirror() -> web.Application:
 async def _of_proxy() -> web.Application:
     parts = {name: MagicMock() for name in ("ServerTls", "aiohttp", "ControlPlane", "PostgresFront", "SqlPool", "ApiPassing")}
     with patch.multiple(proxy, most_connections=int, _listen=AsyncMock(return_value=MagicMock()), **parts):
-        return await _served(proxy, "serve_socket", proxy.ProxyServer(MagicMock(http=("", 0), run_directory=None)).start)
+        server = proxy.ProxyServer(MagicMock(http=("", 0)))
+        with patch.object(server, "_inherit"):
+            return await _served(proxy, "serve_socket", server.start)
 
 
 async def _of_broker() -> web.Application:

@@ -38,14 +38,18 @@ STANDBY, KEPT_SESSIONS = "standby", "keep_sessions"
 _NETWORK = (FLOATING_ADDRESS, MESH)
 _ENDPOINT = (STANDBY, KEPT_SESSIONS)
 _SERVERS_AND_ENDPOINT = (DEBIAN_13, FLOATING_ADDRESS, MANY_CORES, *_ENDPOINT)
+_UPGRADE_IN_PRODUCTION = (
+    "major_upgrade/test_production_endpoint.py"
+    "::test_the_standby_follows_an_upgrade_and_its_rollback_and_no_kept_session_crosses_them"
+)
 
 
 @dataclass(frozen=True)
 class Deviation:
-    where: str  #: files or folders below tests/, simulations, or stories as ``story:NAME``, separated by spaces
+    where: str  #: files or folders below tests/, simulations, ``story:NAME`` or ``part:NAME``, separated by spaces
     without: tuple[str, ...]
     reason: str
-    twin: str  #: the parts in tests/shards, or the tests, that run the same code with those parts of the profile
+    twin: str  #: the parts in tests/shards, or the tests, that have those parts; the reason names what no twin runs
 
 
 #: Each entry says where, without what, and why. A story has its own name here, but a twin has that of its part in tests/shards.
@@ -70,8 +74,26 @@ DEVIATIONS = [
     ),
     Deviation(
         "differential/test_regressions.py",
-        (DEBIAN_13, STANDBY),
+        (DEBIAN_13, STANDBY, MANY_CORES),
         "A saved script runs as it did when it found its fault.",
+        twin="differential-seeds",
+    ),
+    Deviation(
+        "part:suites-15 part:differential-15",
+        (DEBIAN_13,),
+        "They are the tests of Debian 12 and its Postgres.",
+        twin="suites differential-seeds",
+    ),
+    Deviation(
+        "part:differential-15 part:differential-upgrade",
+        (STANDBY,),
+        "In these runs a killed compute starts again on its own host. In all others, its standby is promoted.",
+        twin=f"differential-seeds {_UPGRADE_IN_PRODUCTION}",
+    ),
+    Deviation(
+        "part:differential-logical",
+        _ENDPOINT,
+        "It follows an outside server, and a follower has neither.",
         twin="differential-seeds",
     ),
     Deviation(
@@ -100,7 +122,7 @@ DEVIATIONS = [
     ),
     Deviation(
         "integration/compute/test_prefetch.py",
-        (JIT, PARALLEL),
+        (JIT, PARALLEL, AUTOVACUUM),
         "It counts round trips, and compares the order of notices and errors, which parallel workers do not keep.",
         twin="integration/compute/test_prefetch.py::test_nothing_changes_with_the_defaults_of_postgres",
     ),
@@ -109,7 +131,8 @@ DEVIATIONS = [
         " integration/compute/test_page_verification.py integration/compute/test_compute_disk_full.py"
         " integration/endpoints/test_compute_writeback.py health/world.py",
         (AUTOVACUUM, PARALLEL),
-        "They arrange which pages are cached, dirty or written, and another process would change that.",
+        "They arrange which pages are cached, dirty or written, and another process would change that. The fixture make of"
+        " support.py passes this on to test_compute_large_transactions.py.",
         twin="suites-evicting aging",
     ),
     Deviation(
@@ -138,10 +161,22 @@ DEVIATIONS = [
         twin="story-from-0.5.0 story-one-address",
     ),
     Deviation(
-        "story:debian story:majors",
-        _SERVERS_AND_ENDPOINT,
-        "They begin on Debian 12: to upgrade it, or because they need other builds of Postgres, which are made for Debian 12.",
+        "story:from-0-1-0",
+        (MESH,),
+        "That release had no mesh.",
         twin="story-from-0.5.0",
+    ),
+    Deviation(
+        "story:debian",
+        _SERVERS_AND_ENDPOINT,
+        "It begins on Debian 12 in order to upgrade it. The twins only reboot and upgrade the services of such hosts.",
+        twin="story-one-address story-from-0.5.0",
+    ),
+    Deviation(
+        "story:majors",
+        (*_SERVERS_AND_ENDPOINT, MESH),
+        "It runs every service on one host, with other builds of Postgres, which are made for Debian 12.",
+        twin=f"story-from-0.5.0 {_UPGRADE_IN_PRODUCTION}",
     ),
     Deviation(
         "story:backups story:transfer story:mirror-wipe",
@@ -152,7 +187,8 @@ DEVIATIONS = [
     Deviation(
         "story:transfer",
         (DEBIAN_13, KEPT_SESSIONS),
-        "Its projects come from import.yml, with the default endpoint, and the manual's commands name Postgres 15.",
+        "Its projects come from import.yml, with the default endpoint, and the manual's commands name Postgres 15."
+        " No twin runs import.yml or export.yml.",
         twin="story-runbooks-hosts",
     ),
     Deviation(

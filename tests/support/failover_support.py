@@ -89,9 +89,10 @@ class Redundant(Whole):
         super().start()
         self.control.operate("DELETE", "/compute_host/compute1")
         self.control.agent.kill()
+        majors = sorted(services.installed_majors())
         for host in self.hosts.values():
             host.start()
-            body = {"url": f"http://127.0.0.1:{host.link.port}", "pg_versions": [self.major], "zone": host.name}
+            body = {"url": f"http://127.0.0.1:{host.link.port}", "pg_versions": majors, "zone": host.name}
             self.control.operate("POST", f"/compute_host/{host.name}", body)
 
     def add_pageserver(self):

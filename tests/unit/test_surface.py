@@ -62,11 +62,18 @@ def test_everything_of_a_release_is_listed(version):
     assert offered - listed() == set()
 
 
+@pytest.mark.long
+def test_the_tree_will_pass_as_a_release():
+    """The tests search a release's source, but ask the working tree's programs. Both ways must find the same."""
+    assert surface(REPOSITORY) - listed() == set()
+
+
 def test_each_version_has_a_section_with_upgrade_steps():
     _, *sections = re.split(r"(?m)^## ", (REPOSITORY / "CHANGELOG.md").read_text())
     assert [section.split()[0] for section in sections] == [__version__, *reversed(RELEASES)]
-    assert all("\n### Upgrading\n" in section for section in sections[:-1])
+    assert all("\n### Upgrading\n" in section for section in sections[:-1]), "a section lacks the heading Upgrading"
     assert PROJECT["version"] == __version__
+    assert f'\nversion = "{__version__}"\n' in (REPOSITORY / "neon_services/pytest_plugin/pyproject.toml").read_text()
     assert f"\nversion: {__version__}\n" in (REPOSITORY / "galaxy.yml").read_text()
 
 
