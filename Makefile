@@ -136,8 +136,8 @@ shards: venv ## List the shards, and what CI runs for this commit
 affected: $(UNLESS_LISTING) ## List and run the quick parts that the working tree's changes call for (BASE=commit, LIST=yes)
 	@$(if $(ONLY_LIST),,tools/part --run) python -m tests.shards --affected $(if $(BASE),--base "$(BASE)") $(if $(ONLY_LIST),--list)
 
-flaky: lab-check packages venv ext ## Look for tests that depend on luck: 5 shuffled ROUNDS on busy cores, and 50 REPEATS of tests with threads or deadlines
-	@tools/part --run python -m tests.flaky $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(REPEATS),--repeats $(REPEATS))
+flaky: lab-check packages venv ext ## Look for tests that depend on luck: 5 shuffled rounds on busy cores (or one ROUND), and 50 REPEATS of tests with threads or deadlines
+	@tools/part --run python -m tests.flaky $(if $(ROUND),--round $(ROUND)) $(if $(REPEATS),--repeats $(REPEATS))
 
 release-gate: $(UNLESS_LISTING) ## What a release must pass on one clean commit; it resumes (PARTS="name ..." runs only these, LIST=yes nothing)
 	@python -m tests.shards.gate $(PARTS) $(if $(ONLY_LIST),--list)

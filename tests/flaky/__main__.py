@@ -1,23 +1,24 @@
 """Run the unit tests and the smoke tests beside busy processes, in other orders and with other numbers of cores.
 
-Meanwhile repeat each unit test that uses threads, the collector or a deadline. While those repetitions last, they are the busy
-processes. Nothing is rerun to make it pass: one failure fails.
+Each round also takes a fifth of the unit tests, and repeats those that use threads, the collector or a deadline. While those
+repetitions last, they are the busy processes. Nothing is rerun to make it pass: one failure fails.
 """
 
 import argparse
 import contextlib
-import itertools
 import os
 import subprocess
 import sys
+import zlib
 from collections.abc import Iterator
 
 from neon_services.ground import cores
 from tests import profile, seeds
+from tests.flaky import ROUNDS
 from tests.shards import REPOSITORY
 
 _PYTEST = [sys.executable, "-m", "pytest", "-q", "-p", "tests.flaky.plugin", "-o", "tmp_path_retention_policy=failed"]
-_UNIT = ["-m", "not long", "--no-loadscope-reorder", "--dist", "loadfile", "tests/unit"]
+_UNIT = ["-m", "not long", "--no-loadscope-reorder", "--dist", "loadfile"]
 _SMOKE = ["-m", "smoke", "tests/integration"]
 #: It ends with this process, however that ends.
 _BUSY = ["setpriv", "--pdeathsig", "KILL", "sh", "-c", "while :; do :; done"]
@@ -39,24 +40,34 @@ def start(name: str, arguments: list[str], reported_cores: int) -> subprocess.Po
     return subprocess.Popen(["tools/part", name, "env", variable, *_PYTEST, *arguments], cwd=REPOSITORY)
 
 
+def repeated_files(number: int) -> list[str]:
+    """Return the files that this round repeats. A file keeps its round, because rounds may run on different commits."""
+    files = sorted(str(path.relative_to(REPOSITORY)) for path in REPOSITORY.glob("tests/unit/**/test_*.py"))
+    return [file for file in files if ROUNDS[zlib.crc32(file.encode()) % len(ROUNDS)] == number]
+
+
+def run_round(number: int, repeats: int) -> int:
+    """Return how many of its parts have failed."""
+    parts = []
+    if repeats:
+        repeating = [f"--repeat-timed={repeats}", "-n", str(_REPEATING_WORKERS), *_UNIT, *repeated_files(number)]
+        parts.append(start(f"round {number}: unit tests that depend on timing, {repeats} times", repeating, profile.CORES))
+    order, count = f"--shuffle={seeds.current() + number - 1}", (profile.CORES, 1, 2)[(number - 1) % 3]
+    for kind, tests in (("unit", ["-n", "3", *_UNIT, "tests/unit"]), ("smoke", _SMOKE)):
+        with contextlib.nullcontext() if any(part.poll() is None for part in parts) else busy_processes():
+            parts.append(start(f"{kind} tests, {order}, {cores.VARIABLE}={count}", [order, *tests], count))
+            parts[-1].wait()
+    return sum(part.wait() != 0 for part in parts)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.flaky", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5, help="of all unit and smoke tests (%(default)s)")
+    parser.add_argument("--round", type=int, choices=ROUNDS, help="run only this round")
     parser.add_argument("--repeats", type=int, default=50, help="of each unit test that depends on timing (%(default)s)")
     arguments = parser.parse_args()
-    if min(arguments.rounds, arguments.repeats) < 0 or not (arguments.rounds or arguments.repeats):
-        parser.error("--rounds and --repeats (ROUNDS= and REPEATS=) take numbers from 0, and one of them must be above 0")
-    parts = []
-    if arguments.repeats:
-        repeating = [f"--repeat-timed={arguments.repeats}", "-n", str(_REPEATING_WORKERS), *_UNIT]
-        parts.append(start(f"unit tests that depend on timing, {arguments.repeats} times", repeating, profile.CORES))
-    for number, count in zip(range(arguments.rounds), itertools.cycle((profile.CORES, 1, 2))):
-        order = f"--shuffle={seeds.current() + number}"
-        for kind, tests in (("unit", ["-n", "3", *_UNIT]), ("smoke", _SMOKE)):
-            with contextlib.nullcontext() if any(part.poll() is None for part in parts) else busy_processes():
-                parts.append(start(f"{kind} tests, {order}, {cores.VARIABLE}={count}", [order, *tests], count))
-                parts[-1].wait()
-    return sum(part.wait() != 0 for part in parts)
+    if arguments.repeats < 0:
+        parser.error("--repeats (REPEATS=) takes a number from 0")
+    return sum(run_round(number, arguments.repeats) for number in ROUNDS if arguments.round in (None, number))
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from tests import flaky
 from tests.shards import results
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -216,7 +217,7 @@ SHARDS = {
             *_split("operator", "admin lab"),
             _slow_units("release", "test_*.py"),
             Part("container", "python -m tests.container pytest -q tests/container"),
-            Part("flaky", f"{_MAKE} flaky"),
+            *(Part(f"flaky-{number}", f"{_MAKE} flaky ROUND={number}") for number in flaky.ROUNDS),
         ],
     ),
     "backups": Shard(

@@ -31,7 +31,7 @@ _CORES = 2
 _GRACE_S = 2
 #: These variables change what tests do, and a result must depend on the commit alone.
 _VARIABLES = ("NEON_", "PYTEST_", "MOLECULE_", "CLUSTER_SEQUENCE", "MAKEFLAGS", "PYTHONHASHSEED")
-_OPTIONS = {"KEEP", "KILLS", "OTHER_RELEASE", "REPEATS", "ROUNDS", "SCRIPT", "SECONDS", "SEED", "SHARD", "STEPS"}
+_OPTIONS = {"KEEP", "KILLS", "OTHER_RELEASE", "REPEATS", "ROUND", "SCRIPT", "SECONDS", "SEED", "SHARD", "STEPS"}
 #: The parts install everything else that they need.
 _PROGRAMS = ("micromamba", "go")
 

@@ -14,7 +14,8 @@ from types import SimpleNamespace
 import pytest
 
 from tests import seeds
-from tests.flaky import plugin
+from tests.flaky import ROUNDS, plugin
+from tests.flaky.__main__ import repeated_files
 from tests.shards import REPOSITORY
 
 _SOURCES = {
@@ -214,6 +215,12 @@ def test_make_flaky_stalls_the_event_loop_in_a_repetition(tmp_path: Path) -> Non
     shutil.copytree(REPOSITORY / "tests/flaky", tmp_path / "tests/flaky")
     done = run_pytest(tmp_path, _NOTES_STALLS, PYTEST_ADDOPTS="-p tests.flaky.plugin --repeat-timed=3")
     assert re.findall(r"<(\d) stalls>", done.stdout) == ["0", "2", "2"]
+
+
+def test_each_file_of_unit_tests_is_repeated_in_one_round_of_make_flaky() -> None:
+    repeated = [REPOSITORY / file for number in ROUNDS for file in repeated_files(number)]
+    assert sorted(repeated) == sorted((REPOSITORY / "tests/unit").rglob("test_*.py"))
+    assert all(map(repeated_files, ROUNDS)), "pytest would run all tests for an empty list"
 
 
 def test_make_flaky_shuffles_by_its_seed() -> None:

@@ -1,10 +1,11 @@
 """Console sessions, the console's files, and what the audit log says of requests."""
 
 import time
+from types import SimpleNamespace
 
 import pytest
 
-from neon_services.control_plane.api import sessions
+from neon_services.control_plane.api import auditing, sessions
 from neon_services.control_plane.state import users
 from tests.unit.control_plane.api.support import KEYS, MINE, THEIRS
 from tests.unit.control_plane.api.support import client as client
@@ -62,7 +63,8 @@ async def test_every_way_in_which_a_session_ends(client, monkeypatch):
     assert await status(client, expired) == 401
 
 
-async def test_the_audit_log_has_changes_password_reads_and_refusals(client):
+async def test_the_audit_log_has_changes_password_reads_and_refusals(client, monkeypatch):
+    monkeypatch.setattr(auditing, "time", SimpleNamespace(time=lambda: 0))  # a repeated request counts again in the next minute
     made = await client.post(
         "/api/v2/api_keys", headers=await log_in(client, "all"), json={"key_name": "ci", "read_only": True}
     )
