@@ -142,7 +142,7 @@ def test_reading_early_needs_little_memory(make, query):
     compute = make(jit="off", work_mem="1GB", **{f"enable_{kind}": "off" for kind in ("hashjoin", "mergejoin", "memoize")})
     compute.query(SETUP)
     compute.query(
-        "create table documents (body jsonb compression lz4);"
+        "create table documents (body jsonb);"
         "insert into documents select jsonb_build_object('id', i, 'text', repeat('x', 2000000)) from k limit 100; analyze"
     )
     peak = r"select substring(pg_read_file('/proc/self/status') from 'VmHWM:\s*(\d+)')::int / 1024"
