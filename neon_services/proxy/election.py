@@ -91,14 +91,17 @@ class Election:
         for peer in self._peers.values():
             peer.silent_s += _TICK_S
         self._fit_s = self._fit_s + _TICK_S if self.is_in_touch() and not self._control_plane.why_not_ready() else 0
-        may_take = self._is_candidate() and self._fit_s >= _SETTLE_S + _NOTICE_S and self.is_vacant()
-        # A host that is cut off together with most control planes is still ready when the holder has been silent long enough.
-        self._waited_s = self._waited_s + _TICK_S if may_take and self._control_plane.hears_quorum() else 0
+        self._waited_s = self._waited_s + _TICK_S if self._may_take() else 0
         is_outranked = self._is_here() and any("" < report.holder < self._name for report in self._fresh_reports())
         self._outranked_s = self._outranked_s + _TICK_S if is_outranked else 0
 
     def _is_candidate(self) -> bool:
         return self._fit_s >= _SETTLE_S and not self.is_leaving
+
+    def _may_take(self) -> bool:
+        is_noticed = self._is_candidate() and self._fit_s >= _SETTLE_S + _NOTICE_S
+        # A host that is cut off together with most control planes is still ready when the holder has been silent long enough.
+        return is_noticed and self.is_vacant() and self._control_plane.hears_quorum()
 
     def _fresh_reports(self) -> list[Report]:
         return [peer.report for peer in self._peers.values() if peer.report and peer.silent_s <= _FRESH_S]
