@@ -20,6 +20,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import IO
 
 from neon_services.local.processes import descendants
 from tests.releases import RELEASES
@@ -242,18 +243,21 @@ def carry_out(gate: Gate, words: Sequence[str]) -> bool:
     return all(gate.results[part.name].outcome != FAILED for part in judged) if judged else may_be_released
 
 
+def _take(lock: IO[str]) -> None:
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise Refusal("another gate or rotation runs in this clone: wait for it, or use another clone") from None
+
+
 def main() -> int:
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     with Path(__file__).open() as lock:
         try:
             if "--list" not in sys.argv:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            sys.exit("error: another gate or rotation runs in this clone: wait for it, or use another clone")
-        try:
-            if "--list" not in sys.argv:
                 require_programs()
+                _take(lock)
             rotating = [part for part in PARTS.values() if part not in GATE]
             return not carry_out(Gate(REPOSITORY, GATE, rotating, [*RELEASES.values()][-1]), sys.argv[1:])
         except Refusal as refusal:
