@@ -93,7 +93,7 @@ DEVIATIONS = [
     Deviation(
         "part:differential-logical",
         _ENDPOINT,
-        "It follows an outside server, and a follower has neither.",
+        "It follows an outside server, and a follower has neither. After the cutover it only compares a dump of the branch.",
         twin="differential-seeds",
     ),
     Deviation(

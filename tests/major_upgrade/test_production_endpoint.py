@@ -21,9 +21,11 @@ def assert_fails_over(project, major, rows):
     """The standby of the other major must be gone, or it would be promoted now."""
     project.wait_until_watched()
     lost = project.host
+    (standby,) = set(project.whole.hosts.values()) - {lost}
+    logged = len(standby.process.log.read_bytes())
     lost.kill()
     assert (project.major(), project.query("select n from t order by n")) == (major, rows)
-    assert project.host is not lost and "promoting the standby" in project.host.process.tail(200)
+    assert project.host is standby and b"promoting the standby" in standby.process.log.read_bytes()[logged:]
     lost.start()
 
 
@@ -33,7 +35,6 @@ def test_the_standby_follows_an_upgrade_and_its_rollback_and_no_kept_session_cro
         project.query("create table t as select 1 as n")
         project.wait_until_watched()
         with project.connect() as session:
-            session.execute("set work_mem = '7MB'")
             project.upgrade(17, finalize=True)
             with pytest.raises(psycopg.OperationalError):  # its driver has learned the old server_version
                 session.execute("select 1")
