@@ -172,7 +172,8 @@ def run() -> None:
             cluster.variables["endpoint_certificate_acme_email"] = "others@db.test"  # new settings are proven by an order
             cluster.play_once("site.yml", "--tags", "endpoint_certificate")
             wait_for_another(cluster, before)
-            renew_without_a_host(cluster, pebble)
+            with cluster.serving():
+                renew_without_a_host(cluster, pebble)
         cluster.lab("on", _LOST)
         cluster.play_once("playbooks/uninstall.yml", "-e", f"uninstall={','.join(_HOSTS)}")
         expect_no_acme(cluster, *_HOSTS)

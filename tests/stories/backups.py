@@ -26,21 +26,7 @@ _IMPATIENT = "sed -i '/^Nice=/d; /^IOSched/d' /etc/systemd/system/neon-backup-dr
 
 def run() -> None:
     with Cluster(NAME, _GROUPS) as cluster:
-        night, variables = Night(cluster), cluster.variables
-
-        def on(command: str) -> str:
-            return cluster.lab("exec", _HOST, "--", "sh", "-c", f"{command} 2>&1 || true")
-
-        def wait_for(text: str, command: str = documented("sudo neon-admin status")) -> None:
-            wait_until(lambda: text in on(command), f"{text!r} from {command}", 600)
-
-        def drill() -> None:
-            night.on(_HOST, _IMPATIENT)
-            on(documented("systemctl start neon-backup-drill"))
-
-        def play() -> str:
-            return cluster.play_once("site.yml", "--tags", "backup")
-
+        variables = cluster.variables
         key = subprocess.run(["age-keygen"], capture_output=True, text=True, check=True).stdout
         variables |= {"neon_machine": _HOST, "mesh_network": "", "monitoring_scrape_interval_s": 3}
         variables |= {"backup_branches": ["shop/main"], "backup_target": "/srv/backups", "backup_interval": "10s"}
@@ -48,33 +34,53 @@ def run() -> None:
         cluster.make_hosts(_HOST, also="prometheus,prometheus-node-exporter,age")
         variables |= json.loads(cluster.lab("inventory"))["_meta"]["hostvars"][_HOST]  # all instances are on that host
         cluster.play_once("site.yml")
-        if "changed=0" not in play():
-            raise Failed("a second run changed something")
-        night.on(_HOST, f"{HURRY}; systemctl restart prometheus")
-        wait_for("The backup of shop/main is")
-        drill()
-        wait_for("The drill last restored it")
-        with night.causing("BackupStale", "BackupDrillFails"):
-            night.on(_HOST, "systemctl stop neon-backup.timer neon-backup; rm /srv/backups/*/*/*/base/*.age")
-            drill()
-            night.on(_HOST, "chmod 0 /srv/backups/*; systemctl start neon-backup.timer")
-        wait_for("files are missing")
-        wait_for("Permission denied", documented("journalctl -u neon-backup"))
+        with cluster.serving():
+            back_up(cluster)
 
-        variables |= {
-            "backup_target": "s3://neon/backups",
-            "backup_s3_endpoint": "{{ cluster_topology.object_store_endpoint }}",
-            "backup_s3_access_key": variables["remote_storage_access_key"],
-            "backup_s3_secret_key": variables["remote_storage_secret_key"],
-        }
-        play()
-        wait_for("s3://neon/backups/", documented("journalctl -u neon-backup"))
-        drill()
-        night.wait(lambda firing: not firing & night.seen, "the end of both alerts")
 
-        variables["backup_keep"] = "a while"
-        cluster.play_once("site.yml", "--tags", "backup", fails_with="not a duration")
-        variables["backup_branches"] = []
-        play()
-        if "backup" in on("{ systemctl list-timers --all; neon-admin status; ls /etc/neon; }").replace("dpkg-db-backup", ""):
-            raise Failed("the schedule has not ended")
+def back_up(cluster: Cluster) -> None:
+    night, variables = Night(cluster), cluster.variables
+
+    def on(command: str) -> str:
+        return cluster.lab("exec", _HOST, "--", "sh", "-c", f"{command} 2>&1 || true")
+
+    def wait_for(text: str, command: str = documented("sudo neon-admin status")) -> None:
+        wait_until(lambda: text in on(command), f"{text!r} from {command}", 600)
+
+    def drill() -> None:
+        night.on(_HOST, _IMPATIENT)
+        on(documented("systemctl start neon-backup-drill"))
+
+    def play() -> str:
+        return cluster.play_once("site.yml", "--tags", "backup")
+
+    if "changed=0" not in play():
+        raise Failed("a second run changed something")
+    night.on(_HOST, f"{HURRY}; systemctl restart prometheus")
+    wait_for("The backup of shop/main is")
+    drill()
+    wait_for("The drill last restored it")
+    with night.causing("BackupStale", "BackupDrillFails"):
+        night.on(_HOST, "systemctl stop neon-backup.timer neon-backup; rm /srv/backups/*/*/*/base/*.age")
+        drill()
+        night.on(_HOST, "chmod 0 /srv/backups/*; systemctl start neon-backup.timer")
+    wait_for("files are missing")
+    wait_for("Permission denied", documented("journalctl -u neon-backup"))
+
+    variables |= {
+        "backup_target": "s3://neon/backups",
+        "backup_s3_endpoint": "{{ cluster_topology.object_store_endpoint }}",
+        "backup_s3_access_key": variables["remote_storage_access_key"],
+        "backup_s3_secret_key": variables["remote_storage_secret_key"],
+    }
+    play()
+    wait_for("s3://neon/backups/", documented("journalctl -u neon-backup"))
+    drill()
+    night.wait(lambda firing: not firing & night.seen, "the end of both alerts")
+
+    variables["backup_keep"] = "a while"
+    cluster.play_once("site.yml", "--tags", "backup", fails_with="not a duration")
+    variables["backup_branches"] = []
+    play()
+    if "backup" in on("{ systemctl list-timers --all; neon-admin status; ls /etc/neon; }").replace("dpkg-db-backup", ""):
+        raise Failed("the schedule has not ended")

@@ -246,6 +246,15 @@ class Cluster:
             finally:
                 running.kill()
 
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        """A light load for a block that needs no log: clients commit before, in and after it, and no commit may be missing."""
+        with self.clients(pause_s=1) as log:
+            log.goes_on(SESSIONS)
+            yield
+            log.goes_on(SESSIONS)
+        log.judge(self)
+
 
 class Log:
     """What the clients were told."""

@@ -21,8 +21,9 @@ def run() -> None:
         write_inventory(cluster)
         repository = apt_repository.AptRepository(cluster, "one")
         deploy(cluster, repository)
-        upgrade(cluster)
-        update(cluster, repository)
+        with cluster.serving():
+            upgrade(cluster)
+            update(cluster, repository)
         keep_majors(cluster)
 
 

@@ -85,9 +85,10 @@ def go_on_during_an_outage(deployment: Deployment) -> None:
     outage = {"monitoring_alertmanagers: []": f'monitoring_alertmanagers: ["{in_mesh["local"]}:9093"]'}
     edit(operator, outage)
     site = documented("ansible-playbook neon_services.cluster.site -i inventory")
-    operator.run(f"{site} --tags monitoring", fails_with="The cluster is deployed, but this does not work")
     tolerating = documented("ansible-playbook neon_services.cluster.site -i inventory -e cluster_tolerated_outages")
-    expect(operator.run(f"{tolerating} --tags monitoring"), "WARNING: ", ":9093/api/v2/status does not answer")
+    with cluster.serving():
+        operator.run(f"{site} --tags monitoring", fails_with="The cluster is deployed, but this does not work")
+        expect(operator.run(f"{tolerating} --tags monitoring"), "WARNING: ", ":9093/api/v2/status does not answer")
     edit(operator, {new: old for old, new in outage.items()})
 
 

@@ -6,6 +6,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from functools import partial
 
 from tests.manual import documented
@@ -56,6 +57,11 @@ class Operator:
         if status not in (statuses or (0,)):
             raise Failed(f"on {host}, {command} ended with {status}:\n{said[-3000:]}")
         return said
+
+    def follow(self, *chapters: Callable[["Operator"], None]) -> None:
+        for chapter in chapters:
+            say(chapter.__name__.replace("_", " "))
+            chapter(self)
 
     def wait_for(self, host: str, command: str, text: str) -> None:
         wait_until(lambda: text in self.on(host, command, 0, 1, 2, 3), f"{command} on {host} to say {text!r}", 180)
@@ -235,16 +241,10 @@ def on_hosts() -> None:
         operator.on("two", f"mount --mkdir -t tmpfs -o size=1500M,mode=755 tmpfs {_DISK}")
         cluster.operate(documented("ansible-playbook site.yml -i inventory/mine"))
         open_the_monitoring_page(cluster)
-        for chapter in (
-            look_around,
-            check_the_bucket,
-            replace_the_pageservers_disk,
-            repair_diverged_safekeepers,
-            move_out_and_in,
-            uninstall_and_come_back,
-        ):
-            say(chapter.__name__.replace("_", " "))
-            chapter(operator)
+        with cluster.serving():
+            operator.follow(look_around, check_the_bucket, replace_the_pageservers_disk)
+        # The first and the last of these chapters take the quorum away.
+        operator.follow(repair_diverged_safekeepers, move_out_and_in, uninstall_and_come_back)
 
 
 def deploy_on_one_host(cluster: Cluster) -> None:
@@ -282,7 +282,8 @@ def import_and_export(cluster: Cluster) -> None:
     cluster.connection.write_text(f"{uri}&hostaddr={cluster.address('one')}")
     cluster.ask("INSERT INTO words VALUES ('c')")
 
-    expect(cluster.operate(documented("ansible-playbook neon_services.cluster.export")), "/srv/shop is a data directory")
+    with cluster.serving():
+        expect(cluster.operate(documented("ansible-playbook neon_services.cluster.export")), "/srv/shop is a data directory")
     on(documented("/usr/lib/postgresql/15/bin/pg_ctl"), "postgres")
     expect(on(documented("psql -h /tmp"), "postgres"), "shop", "en_US.UTF-8")
     expect(on("psql -h /tmp -p 5433 -U cloud_admin shop -Atc 'TABLE words ORDER BY w'", "postgres"), "a\nB\nc")

@@ -126,7 +126,8 @@ def share_the_inventory():
     with deployed("two-operators", lambda _: {"for production": "no"}) as (cluster, first, second):
         cluster.ask("CREATE TABLE kept AS SELECT 42 AS number")
         join(second, first)
-        run_together(cluster, first, second)
+        with cluster.serving():
+            run_together(cluster, first, second)
         recover(cluster, second, first)
 
 
