@@ -11,6 +11,7 @@ import yaml
 
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.ground.ids import TimelineId
+from neon_services.local.services import http
 from tests.integration.compute.support import branch
 from tests.support.cluster import descendants, titled
 from tests.waiting import wait_until
@@ -91,7 +92,9 @@ def cold(cluster, loaded):
         stack.callback(compute.wipe)
         stack.callback(compute.kill_everything)
         compute.start()
-        # The counters are the server's, and compute_ctl's monitoring misses catalog pages too.
+        # The counters are the server's, and the first query of compute_ctl's monitoring misses catalog pages too.
+        status = f"http://127.0.0.1:{compute.http_port}/status"
+        wait_until(lambda: "connections" in http("GET", status)["figures"], "the answer to that query")
         os.kill(pid := compute.process.popen.pid, signal.SIGSTOP)
         wait_until(lambda: not titled(descendants(pid), b" SELECT"), "its queries to end")
         return compute
