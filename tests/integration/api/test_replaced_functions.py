@@ -84,6 +84,11 @@ def test_the_functions_of_pg_cron_stay_wrapped(session):
 def test_a_script_does_not_leave_its_guards_behind_in_a_parallel_worker(project):
     """An event trigger stands in for a script that calls a parallel-safe function."""
     with project.session(SUPERUSER) as admin, admin.connection.transaction(force_rollback=True):
+        force_workers(project, admin)
+        workers = admin.value("show max_parallel_workers")
+        admin.run("set session authorization owner; create extension insert_username")
+        assert admin.value("show max_parallel_workers") == workers
+        admin.run("reset session authorization")
         admin.run(
             """create function helper() returns text language plpgsql stable parallel safe
                 as $$ begin return pg_read_file('PG_VERSION'); end $$;
@@ -92,8 +97,4 @@ def test_a_script_does_not_leave_its_guards_behind_in_a_parallel_worker(project)
             create event trigger stand_in on ddl_command_start when tag in ('CREATE FUNCTION') execute function stand_in()"""
         )
         admin.run("set session authorization owner")
-        force_workers(project, admin)
-        workers = admin.value("show max_parallel_workers")
-        admin.run("create extension address_standardizer_data_us")  # it has no functions
-        assert admin.value("show max_parallel_workers") == workers
         admin.denied("create extension moddatetime", match="may not execute this function")
