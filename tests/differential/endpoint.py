@@ -13,7 +13,7 @@ from tests import profile
 from tests.differential.difference import Difference
 from tests.differential.server import REPLICA_SETTINGS, TEST_SETTINGS, Server
 from tests.differential.sessions import DEADLINE_S, ROLE
-from tests.support.control_plane_support import Whole, import_project
+from tests.support.control_plane_support import Whole, create_project, import_project
 from tests.support.failover_support import Redundant
 from tests.waiting import is_running, wait_until
 
@@ -28,7 +28,7 @@ class Project:
         self.whole = whole
         if imported is None:
             wish = {"name": "differential", "pg_version": whole.major}
-            project_id = whole.control.call("POST", "/projects", {"project": wish})["project"]["id"]
+            project_id = create_project(whole, wish)
         else:
             project_id = import_project(whole, imported)
         self._path = f"/projects/{project_id}"

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from neon_services.local.services import http
-from tests.support.control_plane_support import Project, Whole
+from tests.support.control_plane_support import Project, Whole, create_project
 
 OWNER = "neondb_owner"
 
@@ -26,7 +26,7 @@ def refusal_of(error):
 
 class ApiProject(Project):
     def __init__(self, whole: Whole, **wish):
-        self._open(whole, whole.control.call("POST", "/projects", {"project": wish})["project"]["id"])
+        self._open(whole, create_project(whole, wish))
 
     def _open(self, whole, project_id):
         self.whole, self.id = whole, project_id

@@ -23,6 +23,7 @@ from neon_services.local.processes import give_to_services, kill, make_directory
 from neon_services.local.tokens import Tokens
 from tests.ports import first_agent_port
 from tests.support.cluster import Cluster, descendants, free_port
+from tests.waiting import wait_until
 
 
 class Whole(Cluster):
@@ -100,11 +101,21 @@ class LikeLocal(Whole):
         self.control.proxy.argv += [f"--control-plane={self.control.url}"]
 
 
+def create_project(whole: Whole, wish: dict[str, Any]) -> str:
+    """Return its ID when it is ready. On a slow machine the API answers earlier, with operations that still run."""
+    made = whole.control.call("POST", "/projects", {"project": wish})
+    project_id: str = made["project"]["id"]
+    for operation in made["operations"]:
+        path = f"/projects/{project_id}/operations/{operation['id']}"
+        wait_until(lambda path=path: whole.control.call("GET", path)["operation"]["status"] == "finished", path, 180)
+    return project_id
+
+
 class Project:
     """A project, by the API."""
 
     def __init__(self, whole: Whole, name: str) -> None:
-        self._open(whole, whole.control.call("POST", "/projects", {"project": {"name": name}})["project"]["id"])
+        self._open(whole, create_project(whole, {"name": name}))
 
     @classmethod
     def existing(cls, whole: Whole, project_id: str) -> "Project":
