@@ -269,6 +269,7 @@ def import_and_export(cluster: Cluster) -> None:
     on = partial(_on_one, cluster)
     on("localedef -i en_US -f UTF-8 en_US.UTF-8 && pg_createcluster 15 old --locale en_US.UTF-8 --port 5440 --start -- -k")
     on("createdb -p 5440 shop && psql -p 5440 shop -c \"CREATE TABLE words AS SELECT unnest('{a,B}'::text[]) w\"", "postgres")
+    on("psql -p 5440 shop -c 'GRANT CREATE ON SCHEMA public TO PUBLIC'", "postgres")  # for the table of the story's clients
     on(f"psql -p 5440 -c \"ALTER ROLE postgres PASSWORD '{_PASSWORD}'\"", "postgres")
     move_in = documented("ansible-playbook neon_services.cluster.import", {"old-server": "127.0.0.1"})
     cluster.variables |= {"import_port": 5440, "import_password": "mistyped"}
