@@ -6,8 +6,10 @@ It stays in the foreground until Ctrl-C. The next start continues with the same 
 
 import argparse
 import contextlib
+import errno
 import ipaddress
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -20,6 +22,7 @@ from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.process import PidFile, adopt_orphans
 from neon_services.local import extensions as local_extensions
 from neon_services.local import postgres_env, services
+from neon_services.local.default_project import FREE_MB_MIN
 from neon_services.local.libraries import compile_libraries
 from neon_services.local.local_cluster import LocalCluster
 from neon_services.local.processes import (
@@ -131,6 +134,31 @@ def prepare_directory(data: Path) -> None:
             raise ConfigError(f"{who} may not {'write to' if mode == '-w' else 'enter'} {path}: {repair}")
 
 
+def drop_old_caches(data: Path) -> None:
+    """A killed compute leaves its cache behind. Its next start would delete that, but needs room for WAL first."""
+    if shutil.disk_usage(data).free >> 20 < FREE_MB_MIN:
+        for cache in data.glob("compute_agent/*/pgdata"):
+            shutil.rmtree(cache)
+
+
+def serve(cluster: LocalCluster, began: float) -> None:
+    """Start the cluster, and stop it at a signal or a failure. Raises NeonError or KeyboardInterrupt."""
+    try:
+        cluster.start()
+        print(f"ready after {time.monotonic() - began:.1f} s\n{cluster.describe()}")
+        raise ServiceFailed(cluster.wait())
+    finally:
+        cause = sys.exception()
+        with contextlib.suppress(OSError):  # the terminal may be gone
+            print("\nstopping")
+        try:
+            cluster.stop()
+        except NeonError as error:
+            if isinstance(cause, Exception):
+                raise NeonError(f"{cause}\n{error}") from error
+            raise
+
+
 def run(
     data: Path,
     cache_limit_mb: int = 0,
@@ -159,6 +187,7 @@ def run(
         print(f"the services run as the user {USER}, because Postgres refuses root")
     if end_leftovers(data):
         print("stopped the processes left by an earlier run")
+    drop_old_caches(data)
     adopt_orphans()
     try:
         for number in _STOP_SIGNALS:
@@ -168,14 +197,7 @@ def run(
         cluster.control.process.argv += [f"--extensions={','.join(enabled)}"] if enabled else []
         if oidc_config is not None:
             cluster.enable_sign_in(oidc_config)
-        try:
-            cluster.start()
-            print(f"ready after {time.monotonic() - began:.1f} s\n{cluster.describe()}")
-            raise ServiceFailed(cluster.wait())
-        finally:
-            with contextlib.suppress(OSError):  # the terminal may be gone
-                print("\nstopping")
-            cluster.stop()
+        serve(cluster, began)
     finally:
         for number in _STOP_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
@@ -213,7 +235,9 @@ def main() -> int:
     except KeyboardInterrupt:
         return 0
     except (NeonError, OSError, subprocess.TimeoutExpired) as error:
-        print(f"error: {error}", file=sys.stderr)
+        is_full = isinstance(error, OSError) and error.errno == errno.ENOSPC
+        advice = f": make room on the volume of {arguments.data}" if is_full else ""
+        print(f"error: {error}{advice}", file=sys.stderr)
         return 2 if isinstance(error, ConfigError) else 1
     return 0
 

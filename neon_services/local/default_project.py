@@ -24,7 +24,7 @@ from neon_services.local.processes import write_private
 
 RECORD = "default-project.json"
 _NEVER = -1
-_FREE_MB_MIN = 400  # the safekeeper refuses WAL when little is left
+FREE_MB_MIN = 400  # the safekeeper refuses WAL when little is left
 #: Testcontainers and other tools wait until the log has this line twice, as the image of Postgres writes it at a first start.
 READY = "database system is ready to accept connections"
 _SET_LOCALE = """
@@ -61,9 +61,9 @@ class DefaultProject:
                 raise ConfigError(f"the first start in {control.base} has not finished: start again with --postgres-env")
             if not wanted.password:
                 raise ConfigError("POSTGRES_PASSWORD is not set: the first start needs the superuser's password")
-            if (free_mb := shutil.disk_usage(control.base).free >> 20) < _FREE_MB_MIN:
+            if (free_mb := shutil.disk_usage(control.base).free >> 20) < FREE_MB_MIN:
                 raise ConfigError(
-                    f"{control.base} has {free_mb} MB free, and a new database needs {_FREE_MB_MIN}: use a larger volume"
+                    f"{control.base} has {free_mb} MB free, and a new database needs {FREE_MB_MIN}: use a larger volume"
                 )
             _check_locale(wanted.locale)
             self._save()
@@ -128,10 +128,9 @@ class DefaultProject:
             # This applies what the scripts have set by ALTER SYSTEM, and ends the trust.
             self._control.call("POST", f"/projects/{project}/endpoints/{endpoint}/suspend")
             self._control.wake(endpoint)
-        password = wanted.password.replace("\\", "\\\\").replace(":", "\\:")
-        write_private(
-            self._control.base / "pgpass", "".join(f"{host}:*:*:*:{password}\n" for host in (services.HOST, "localhost"))
-        )
+        # With a line for any user, each pg_isready would try to log in as root, and Postgres would log that failure.
+        entry = ":".join(text.replace("\\", "\\\\").replace(":", "\\:") for text in (wanted.user, wanted.password))
+        write_private(self._control.base / "pgpass", "".join(f"{host}:*:*:{entry}\n" for host in (services.HOST, "localhost")))
         self.record = Record(project, wanted.user, wanted.database, wanted.endpoint_settings)
         self._save()
 

@@ -166,10 +166,16 @@ class LocalCluster(Cluster):
                     return refusal
         return None
 
+    def _why_no_checkpoint(self) -> str | None:
+        """Return why the last checkpoint of Postgres would wait in vain, or None."""
+        processes = [safekeeper.process for safekeeper in self.safekeepers]
+        ended = [process.name for process in processes if process in self.started and not process.running]
+        return f"{' and '.join(ended)} ended" if 2 * len(ended) >= len(processes) else self._wal_refusal()
+
     def stop(self) -> None:
         """Stop everything, Postgres first: its last WAL goes to the safekeepers."""
-        if refusal := self._wal_refusal():  # the checkpoint would wait for room
-            print(f"Postgres stops without a checkpoint, because {refusal}. No commit is lost")
+        if reason := self._why_no_checkpoint():
+            print(f"Postgres stops without a checkpoint, because {reason}. No commit is lost")
             for process in self.started:
                 process.kill()
             return

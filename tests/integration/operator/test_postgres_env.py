@@ -16,11 +16,11 @@ from urllib.parse import quote
 import psycopg
 import pytest
 
-from neon_services.local.processes import SCRIPTS
+from neon_services.local.processes import SCRIPTS, find_marked
 from neon_services.local.services import http
 from tests.manual import documented
 from tests.support import full_disk
-from tests.support.cluster import free_port
+from tests.support.cluster import free_port, titled
 from tests.support.local_support import execute
 from tests.support.local_support import local as local
 from tests.waiting import wait_until
@@ -98,6 +98,7 @@ def test_a_plain_connection_string_reaches_main_and_a_name_reaches_its_branch(lo
             execute(connect_string(port, "app", "app", options), "select")
     assert psycopg.pq.PGconn.ping(main.encode()) == psycopg.pq.Ping.OK
     assert psycopg.pq.PGconn.ping(connect_string(port, options="branch=bare").encode()) == psycopg.pq.Ping.REJECT
+    assert psycopg.pq.PGconn.ping(f"host=127.0.0.1 port={port} options=branch=bare".encode()) == psycopg.pq.Ping.REJECT
     stop(local)
 
     for name, value in (("POSTGRES_PASSWORD", "ignored"), ("NEON_API_KEY", KEYS[1])):
@@ -164,19 +165,49 @@ def test_a_directory_that_was_made_without_it_is_left_alone(local, port):
     assert "was made without --postgres-env" in refusal(local.argv)
 
 
+def test_a_health_check_logs_no_failed_login(local, port):
+    local.start()
+    in_container = os.environ | {"PGHOST": "127.0.0.1", "PGPASSFILE": str(local.data / "pgpass")}
+    subprocess.run(["pg_isready", "--username=root"], env=in_container, check=True)
+    subprocess.run(
+        ["psql", "-Xw", "--username=postgres", "-c", "do $$ begin raise log 'done'; end $$"], env=in_container, check=True
+    )
+    wait_until(lambda: "LOG:  done" in local.text, "the log of Postgres")
+    assert "authentication failed" not in local.text
+
+
+def test_when_the_only_safekeeper_dies_it_is_named_and_nothing_waits_for_it(local, port):
+    local.start()
+    (pid,) = titled(find_marked(local.data), b"bin/safekeeper")
+    os.kill(pid, signal.SIGKILL)
+    assert local.wait() == 1
+    assert "error: safekeeper1 was killed by SIGKILL" in local.text and "did not stop" not in local.text
+
+
+def fill(path, leaving):
+    with path.open("wb") as filler:
+        os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(path.parent).free - leaving)
+
+
 def test_on_a_nearly_full_volume_it_stops_at_once_and_a_start_asks_for_room(local, port):
     local.data.mkdir()
     assert full_disk.mount(local.data, "size=2g", "mode=777")
     try:
         local.start()
         execute(connect_string(port), "create table t as select 1 as n")
-        with (local.data / "filler").open("wb") as filler:
-            os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(local.data).free - (40 << 20))
+        fill(local.data / "filler", leaving=40 << 20)
         wait_until(lambda: "WAL is refused" in (local.data / "safekeeper1.log").read_text(), "the safekeeper's refusal")
         stop(local)
         assert "Postgres stops without a checkpoint" in local.text
+        (cache,) = local.data.glob("compute_agent/*/pgdata")
+        cache.rename(aside := local.data / "aside")  # a start would take its room
         assert "make room" in refusal(local.argv)
-        (local.data / "filler").unlink()
+        fill(local.data / "rest", leaving=0)
+        assert "make room" in refusal(local.argv, status=1)
+
+        # Now only the dead compute's cache fills the volume.
+        shutil.rmtree(cache, ignore_errors=True)
+        (local.data / "filler").rename(aside.rename(cache) / "filler")
         local.start()
         assert execute(connect_string(port), "update t set n = n + 1 returning n") == [(2,)]
     finally:
