@@ -1,5 +1,6 @@
 """A broker on a port of its own, and a client of it."""
 
+import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
@@ -19,5 +20,8 @@ async def broker() -> AsyncIterator[BrokerServer]:
 @pytest.fixture
 async def client(broker: BrokerServer) -> AsyncIterator[BrokerClient]:
     client = BrokerClient(f"http://127.0.0.1:{broker.port}")
+    # A call is one attempt, which may take 5 s to connect. The services try again, but these tests would not.
+    client._method("unary_unary", "PublishOne")
+    await asyncio.wait_for(client._channel.channel_ready(), 60)
     yield client
     await client.close()

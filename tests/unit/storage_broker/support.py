@@ -8,6 +8,7 @@ import aiohttp
 
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.protocols import broker_messages as bm
+from neon_services.protocols.broker_client import BrokerError
 from neon_services.storage_broker.server import BrokerServer
 
 TTID = TenantTimelineId(TenantId(b"t" * 16), TimelineId(b"l" * 16))
@@ -22,8 +23,12 @@ class Subscription:
         self.task = asyncio.create_task(self._collect(messages))
 
     async def _collect(self, messages: AsyncIterator[Any]) -> None:
-        async for message in messages:
-            self.received.put_nowait(message)
+        try:
+            async for message in messages:
+                self.received.put_nowait(message)
+        except BrokerError as error:
+            print(error)  # a test that waits for something else would fail without this cause
+            raise
 
     async def next(self) -> Any:
         return await asyncio.wait_for(self.received.get(), 5)
@@ -38,8 +43,8 @@ async def metric(broker: BrokerServer, name: str) -> float:
 
 async def wait_for_metric(broker: BrokerServer, name: str, value: float) -> None:
     deadline = asyncio.get_running_loop().time() + 30
-    while await metric(broker, name) != value:
-        assert asyncio.get_running_loop().time() < deadline, f"{name} did not become {value}"
+    while (found := await metric(broker, name)) != value:
+        assert asyncio.get_running_loop().time() < deadline, f"{name} is {found}, and did not become {value}"
 
 
 def info(ttid: TenantTimelineId, commit_lsn: int, safekeeper_id: int = 7) -> Any:
