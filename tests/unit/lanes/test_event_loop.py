@@ -210,9 +210,7 @@ def test_timers_come_while_lanes_are_busy() -> None:
         served = await Served().connect()
         served.lane.base.readable = function_address(take_nothing)
         await served.loop.sock_sendall(served.theirs, b"d")
-        async with asyncio.timeout(30):
-            while calls <= 100:  # a busy machine may give this process almost no time before the first timer
-                await asyncio.sleep(0.02)
+        await eventually(lambda: calls > 100, "the lane's calls")  # it looks again after a timer
         assert calls < 200_000
         served.lane.revoke()
         await served.close()
