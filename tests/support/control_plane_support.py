@@ -101,13 +101,24 @@ class LikeLocal(Whole):
         self.control.proxy.argv += [f"--control-plane={self.control.url}"]
 
 
+def ended_operation(api: Callable[[str, str], Any], operation: dict[str, Any], timeout: float) -> dict[str, Any]:
+    """Return the operation as it is when it has finished or failed."""
+    path = f"/projects/{operation['project_id']}/operations/{operation['id']}"
+
+    def ended() -> dict[str, Any] | None:
+        found: dict[str, Any] = api("GET", path)["operation"]
+        return None if found["status"] == "running" else found
+
+    return dict(wait_until(ended, f"the end of {operation['action']}", timeout))
+
+
 def create_project(whole: Whole, wish: dict[str, Any]) -> str:
     """Return its ID when it is ready. On a slow machine the API answers earlier, with operations that still run."""
     made = whole.control.call("POST", "/projects", {"project": wish})
     project_id: str = made["project"]["id"]
     for operation in made["operations"]:
-        path = f"/projects/{project_id}/operations/{operation['id']}"
-        wait_until(lambda path=path: whole.control.call("GET", path)["operation"]["status"] == "finished", path, 180)
+        ended = ended_operation(whole.control.call, operation, 180)
+        assert ended["status"] == "finished", ended
     return project_id
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -19,3 +20,9 @@ def fill(path: Path) -> None:
         while True:
             os.write(descriptor, bytes(65536))
     os.close(descriptor)
+
+
+def fill_nearly(path: Path, leaving: int) -> None:
+    """Write a file that leaves so many bytes free. The file system is never full meanwhile."""
+    with path.open("wb") as filler:
+        os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(path.parent).free - leaving)

@@ -8,8 +8,8 @@ import urllib.error
 from neon_services.ground.auth import Scope
 from neon_services.protocols import pgclient
 from tests.support.api_support import refusal_of
+from tests.support.control_plane_support import ended_operation
 from tests.support.upgrade_support import run_client
-from tests.waiting import wait_until
 
 
 class CopyFailed(Exception):
@@ -35,9 +35,7 @@ def begin_copy(project, rules=None, **wish):
 
 
 def await_copy(project, answer, timeout=400):
-    path = f"{project.path}/operations/{answer['operations'][0]['id']}"
-    wait_until(lambda: project.api("GET", path)["operation"]["status"] != "running", "the copy", timeout)
-    if error := project.api("GET", path)["operation"].get("error"):
+    if error := ended_operation(project.api, answer["operations"][0], timeout).get("error"):
         raise CopyFailed(error)
     return answer["branch"]["id"]
 

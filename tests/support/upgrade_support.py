@@ -6,7 +6,7 @@ import subprocess
 from neon_services.local.services import POSTGRES
 from tests.suites.servers import Server
 from tests.support.api_support import ApiProject
-from tests.waiting import wait_until
+from tests.support.control_plane_support import ended_operation
 
 
 class UpgradeFailed(Exception):
@@ -23,9 +23,7 @@ class Upgradable(ApiProject):
             answer = self.api("POST", f"{self.of(branch)}/upgrade", {"pg_version": pg_version, **wish})
         except OSError as error:
             raise UpgradeFailed(str(error)) from None
-        path = f"{self.path}/operations/{answer['operations'][0]['id']}"
-        wait_until(lambda: self.api("GET", path)["operation"]["status"] != "running", "the upgrade", 300)
-        operation = self.api("GET", path)["operation"]
+        operation = ended_operation(self.api, answer["operations"][0], 300)
         if operation["status"] != "finished":
             raise UpgradeFailed(operation["error"])
         return operation["branch_id"]

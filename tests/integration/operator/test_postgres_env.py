@@ -184,25 +184,20 @@ def test_when_the_only_safekeeper_dies_it_is_named_and_nothing_waits_for_it(loca
     assert "error: safekeeper1 was killed by SIGKILL" in local.text and "did not stop" not in local.text
 
 
-def fill(path, leaving):
-    with path.open("wb") as filler:
-        os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(path.parent).free - leaving)
-
-
 def test_on_a_nearly_full_volume_it_stops_at_once_and_a_start_asks_for_room(local, port):
     local.data.mkdir()
     assert full_disk.mount(local.data, "size=2g", "mode=777")
     try:
         local.start()
         execute(connect_string(port), "create table t as select 1 as n")
-        fill(local.data / "filler", leaving=40 << 20)
+        full_disk.fill_nearly(local.data / "filler", leaving=40 << 20)
         wait_until(lambda: "WAL is refused" in (local.data / "safekeeper1.log").read_text(), "the safekeeper's refusal")
         stop(local)
         assert "Postgres stops without a checkpoint" in local.text
         (cache,) = local.data.glob("compute_agent/*/pgdata")
         cache.rename(aside := local.data / "aside")  # a start would take its room
         assert "make room" in refusal(local.argv)
-        fill(local.data / "rest", leaving=0)
+        full_disk.fill(local.data / "rest")
         assert "make room" in refusal(local.argv, status=1)
 
         # Now only the dead compute's cache fills the volume.
