@@ -53,6 +53,8 @@ _LAUNCH = """
     while [ $status = 133 ]; do status=0; "$@" || status=$?; done
 """
 _PACKAGES = "usr/lib/python3/dist-packages"
+#: When all hosts shut down together, a compute can lose its safekeepers. Its unit may then take 120 s, and others follow.
+_SHUTDOWN_S = 240
 
 
 class BootFailed(UserError):
@@ -210,7 +212,7 @@ class Host:
                     tail = (self.home / "console.log").read_text(errors="replace")[-2000:]
                     raise BootFailed(f"{self.name} did not boot; its console output:\n{tail}") from None
 
-    def power_off(self, *, soft: bool = False, timeout_s: float = 90) -> None:
+    def power_off(self, *, soft: bool = False, timeout_s: float = _SHUTDOWN_S) -> None:
         """Pull the plug, or with ``soft`` shut down properly."""
         supervisor, init = self.supervisor, self.init
         if soft and init:
