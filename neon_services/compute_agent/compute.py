@@ -41,7 +41,7 @@ from neon_services.protocols.usage import AMOUNT_MAX
 log = logging.getLogger(__name__)
 
 START_TIMEOUT_S = 120.0
-STOP_TIMEOUT_S = 90.0  # compute_ctl itself gives up earlier
+STOP_TIMEOUT_S = 90.0  # without a quorum, compute_ctl's own waits can add up to this
 CRASH_GRACE_S = 5.0  # for a compute_ctl that has nothing to save
 REQUEST_TIMEOUT_S = 60.0
 _FIND_TIMEOUT_S = 10.0  # nothing wakes on this host until the agent has found all that runs
