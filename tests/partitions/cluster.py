@@ -198,7 +198,7 @@ class Cluster:
             agent = {"url": f"http://{host.ip}:{_AGENT}", "pg_versions": services.installed_majors()}
             control.operate("POST", f"/compute_host/{host.name}", agent)
         with patch.object(services, "bucket_option", self.bucket_option):
-            control.key = control._read_key()
+            control.key = control._add_key("")
 
     def state(self):
         async def read():
