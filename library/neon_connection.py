@@ -3,7 +3,9 @@
 
 from __future__ import annotations
 
-from urllib.parse import unquote, urlsplit
+from http import HTTPStatus
+from typing import Any
+from urllib.parse import unquote, urlencode, urlsplit
 
 from ansible.module_utils.basic import AnsibleModule
 
@@ -54,7 +56,7 @@ port:
   type: int
   returned: success
 user:
-  description: The owner of the database.
+  description: The owner of the database or, if its password is not stored, the first role whose password is stored.
   type: str
   returned: success
 password:
@@ -82,6 +84,28 @@ def parts(uri: str) -> dict[str, str | int]:
     }
 
 
+def connection_uri(api: PublicApi, project_path: str, branch: dict[str, Any]) -> str:
+    """Return a connection string for the first database of a branch. Raises ApiError or NotFound."""
+    branch_path = f"{project_path}/branches/{branch['id']}"
+    databases = api.get(f"{branch_path}/databases")["databases"]
+    if not databases:
+        raise NotFound(f"its branch {branch['name']} has no database")
+    logins = [role["name"] for role in api.get(f"{branch_path}/roles")["roles"] if role["authentication_method"] != "no_login"]
+    refusals = []
+    for role in dict.fromkeys([databases[0]["owner_name"], *logins]):
+        query = urlencode({"branch_id": branch["id"], "database_name": databases[0]["name"], "role_name": role})
+        try:
+            uri: str = api.get(f"{project_path}/connection_uri?{query}")["uri"]
+        except ApiError as error:
+            # The cluster does not know the password of an imported role, or one that SQL has set.
+            if error.status != HTTPStatus.PRECONDITION_FAILED:
+                raise
+            refusals.append(error)
+        else:
+            return uri
+    raise refusals[0]
+
+
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     name = module.params["project"]
@@ -91,12 +115,7 @@ def main() -> None:
         if project is None:
             raise NotFound("it does not exist")
         branch = next(branch for branch in api.branches(project) if branch["default"])
-        path = f"/projects/{project['id']}"
-        databases = api.get(f"{path}/branches/{branch['id']}/databases")["databases"]
-        if not databases:
-            raise NotFound(f"its branch {branch['name']} has no database")
-        query = f"branch_id={branch['id']}&database_name={databases[0]['name']}&role_name={databases[0]['owner_name']}"
-        uri = api.get(f"{path}/connection_uri?{query}")["uri"]
+        uri = connection_uri(api, f"/projects/{project['id']}", branch)
     except (ApiError, NotFound, OSError) as error:
         module.fail_json(msg=f"project {name}: {error}")
     module.exit_json(changed=False, uri=uri, **parts(uri))

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from types import ModuleType
 from typing import Any
+from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
@@ -118,3 +119,36 @@ def test_a_connection_string_has_parts(load: Callable[[str], ModuleType]) -> Non
         "password": "p/w",
         "database": "neondb",
     }
+
+
+class Logins:
+    """A control plane whose only database belongs to ``R&D``. It refuses the other roles with their status."""
+
+    def __init__(self, error: type[Exception], **refused: int) -> None:
+        self._error, self._refused = error, refused
+
+    def get(self, path: str) -> dict[str, Any]:
+        split = urlsplit(path)
+        if split.path.endswith("/databases"):
+            return {"databases": [{"name": "my shop", "owner_name": "R&D"}]}
+        if split.path.endswith("/roles"):
+            methods = {"R&D": "password", "group": "no_login", "app": "password", "reports": "password"}
+            return {"roles": [{"name": name, "authentication_method": method} for name, method in methods.items()]}
+        asked = dict(parse_qsl(split.query))
+        if status := self._refused.get(asked["role_name"]):
+            raise self._error(f"no password of {asked['role_name']}", status)
+        return {"uri": (asked["role_name"], asked["database_name"])}
+
+
+@pytest.mark.parametrize(("unknown", "role"), [((), "R&D"), (("R&D",), "app"), (("R&D", "app"), "reports")])
+def test_a_connection_string_has_the_owner_or_else_a_role_whose_password_is_stored(load, unknown, role) -> None:
+    module = load("library/neon_connection.py")
+    api = Logins(module.ApiError, **dict.fromkeys(unknown, 412))
+    assert module.connection_uri(api, "/projects/shop", MAIN) == (role, "my shop")
+
+
+@pytest.mark.parametrize("refused", [dict.fromkeys(("R&D", "app", "reports"), 412), {"R&D": 403}])
+def test_without_a_connection_string_the_error_is_the_owners(load, refused) -> None:
+    module = load("library/neon_connection.py")
+    with pytest.raises(module.ApiError, match="no password of R&D"):
+        module.connection_uri(Logins(module.ApiError, **refused), "/projects/shop", MAIN)
