@@ -76,11 +76,10 @@ def make_cluster(server: StockPostgres, rows: int, **settings: str) -> Path:
     server.start()
     variables = {"n": str(rows), "copyfile": str(server.base / "copied"), "tablespace": str(tablespace)}
     server.psql(WORKLOAD.read_text(), *(argument for pair in variables.items() for argument in ("-v", "=".join(pair))))
-    server.run(
-        "pgbench",
-        *(*server.connection, "-n", "-c", "4", "-t", "25", "--max-tries=100", "-f", "-", "postgres"),
-        input=LOCKS.read_text(),
+    said = server.run(
+        "pgbench", *server.connection, "-n", "-c", "4", "-t", "25", "-f", "-", "postgres", input=LOCKS.read_text()
     )
+    assert "actually processed: 100/100" in said, said
     server.psql("VACUUM hot; VACUUM FREEZE everything; SELECT pg_switch_wal();")
     server.stop()
     return before
