@@ -13,7 +13,7 @@ from tests import profile
 from tests.differential.difference import Difference
 from tests.differential.server import REPLICA_SETTINGS, TEST_SETTINGS, Server
 from tests.differential.sessions import DEADLINE_S, ROLE
-from tests.support.control_plane_support import Whole, create_project, import_project
+from tests.support.control_plane_support import Whole, create_project, ended_operation, import_project
 from tests.support.failover_support import Redundant
 from tests.waiting import is_running, wait_until
 
@@ -49,13 +49,9 @@ class Project:
         return answer
 
     def _wait_for(self, operation: dict[str, Any]) -> None:
-        def finished() -> bool:
-            found = self.whole.control.call("GET", f"{self._path}/operations/{operation['id']}")
-            if found["operation"]["status"] == "failed":
-                raise Difference(f"{operation['action']} fails", found["operation"]["error"])
-            return bool(found["operation"]["status"] == "finished")
-
-        wait_until(finished, f"operation {operation['action']} to finish", DEADLINE_S)
+        ended = ended_operation(self.whole.control.call, operation, DEADLINE_S)
+        if ended["status"] != "finished":
+            raise Difference(f"{operation['action']} fails", ended["error"])
 
     def branch(self, name: str, parent: "Endpoint", point: dict[str, str]) -> "Endpoint":
         """A new branch. ``point`` has ``lsn`` or ``timestamp``, or is empty for the parent's end."""

@@ -6,6 +6,7 @@ import psycopg
 import pytest
 
 from neon_services.local.services import http
+from tests.support.control_plane_support import ended_operation
 from tests.waiting import wait_until
 
 _EMAIL = {"database_name": "neondb", "schema_name": "public", "table_name": "t", "column_name": "email"}
@@ -29,11 +30,13 @@ def key_of(project, **scope):
 
 def call(project, key, method, path, body=None):
     """Returns when the operations have ended."""
-    url = f"{project.whole.control.url}/api/v2"
-    answer = http(method, url + path, body, token=key)
+
+    def api(method, path, body=None):
+        return http(method, f"{project.whole.control.url}/api/v2{path}", body, token=key)
+
+    answer = api(method, path, body)
     for one in answer.get("operations", ()):
-        asked = f"{url}{project.path}/operations/{one['id']}"
-        wait_until(lambda: http("GET", asked, token=key)["operation"]["status"] == "finished", "the operation", 120)  # noqa: B023
+        assert ended_operation(api, one, 120)["status"] == "finished"
     return answer
 
 
