@@ -49,7 +49,7 @@ class Deviation:
     where: str  #: files or folders below tests/, simulations, ``story:NAME`` or ``part:NAME``, separated by spaces
     without: tuple[str, ...]
     reason: str
-    twin: str  #: the parts in tests/shards, or the tests, that have those parts; the reason names what no twin runs
+    twin: str  #: the parts in tests/shards, or the tests, that have those parts
 
 
 #: Each entry says where, without what, and why. A story has its own name here, but a twin has that of its part in tests/shards.
@@ -168,9 +168,9 @@ DEVIATIONS = [
     ),
     Deviation(
         "story:debian",
-        _SERVERS_AND_ENDPOINT,
-        "It begins on Debian 12 in order to upgrade it. The twins only reboot and upgrade the services of such hosts.",
-        twin="story-one-address story-from-0.5.0",
+        (DEBIAN_13,),
+        "It begins on Debian 12 in order to upgrade it, and ends on Debian 13.",
+        twin="story-three-servers",
     ),
     Deviation(
         "story:majors",
@@ -179,17 +179,10 @@ DEVIATIONS = [
         twin=f"story-from-0.5.0 {_UPGRADE_IN_PRODUCTION}",
     ),
     Deviation(
-        "story:backups story:transfer story:mirror-wipe",
+        "story:backups story:mirror-wipe",
         (*_NETWORK, STANDBY),
         "They run every service on one host, which has no place for a standby or for the address to move to.",
         twin="story-three-servers story-mirror-site",
-    ),
-    Deviation(
-        "story:transfer",
-        (DEBIAN_13, KEPT_SESSIONS),
-        "Its projects come from import.yml, with the default endpoint, and the manual's commands name Postgres 15."
-        " No twin runs import.yml or export.yml.",
-        twin="story-runbooks-hosts",
     ),
     Deviation(
         "story:runbooks",

@@ -340,8 +340,8 @@ SHARDS = {
     "runbooks": _stories(
         "roles/monitoring/ roles/tokens/ roles/endpoint_certificate/ roles/remote_storage/ playbooks/*port.yml admin/"
         " docs/operate/ *metrics.py ground/auth.py ground/reload.py",
-        "alerts runbooks secrets acme",
-        "runbooks-transfer alerts runbooks-hosts secrets-s3 secrets-tokens secrets-certificate acme",
+        "alerts runbooks transfer secrets acme",
+        "transfer alerts runbooks-hosts secrets-s3 secrets-tokens secrets-certificate acme",
     ),
 }
 PARTS = {part.name: part for shard in SHARDS.values() for part in shard.parts}

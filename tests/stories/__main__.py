@@ -24,6 +24,7 @@ from tests.stories import (
     servers,
     sessions,
     three_servers,
+    transfer,
     typed,
 )
 from tests.stories.cluster import say
@@ -48,6 +49,7 @@ STORIES: dict[str, dict[str, Callable[..., None]]] = {
         alerts,
         backups,
         runbooks,
+        transfer,
         servers,
         one_address,
         outside,

@@ -3,7 +3,6 @@
 The operator forgets steps on the first server. The second loses power between apt and site.yml. The third also has the bucket.
 """
 
-import re
 import subprocess
 import time
 
@@ -33,13 +32,9 @@ _STATE = """
 
 def run() -> None:
     with Cluster(NAME, EVERY_SERVICE) as cluster:
-        cluster.variables |= {
-            "neon_projects": [{"name": "shop"}],
-            "postgres_locales": ["en_US.UTF-8"],
-            "projects_uri_file": str(cluster.home / "uri"),
-        }
+        cluster.variables["postgres_locales"] = ["en_US.UTF-8"]
         make_hosts(cluster)
-        deploy(cluster)
+        cluster.play("site.yml")
         expect(cluster, glibc="2.36")
         with cluster.clients(pause_s=1) as log:  # apt and the compiler need the processors
             log.goes_on(20)
@@ -76,14 +71,6 @@ def make_hosts(cluster: Cluster) -> None:
     for host in _SERVERS:
         with subprocess.Popen(["tar", "-cC", mirror, "."], stdout=subprocess.PIPE) as packing:
             cluster.lab("exec", host, "--", "sh", "-ec", _APT, stdin=packing.stdout)
-
-
-def deploy(cluster: Cluster) -> None:
-    """Clients get what DNS would give them: the address of every proxy."""
-    cluster.play("site.yml")
-    uri = (cluster.home / "uri").read_text().strip()
-    uri = re.sub(r"(?<=@)[^/]+", lambda name: ",".join([name[0]] * len(_SERVERS)), uri)
-    cluster.connection.write_text(re.sub(r"(?<=hostaddr=)[^&]+", ",".join(map(cluster.address, _SERVERS)), uri))
 
 
 def move_work(cluster: Cluster, host: str, log: Log) -> None:

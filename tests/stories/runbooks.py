@@ -1,13 +1,11 @@
 """The commands of the manual that need hosts and that no other story runs, as the manual has them."""
 
 import json
-import re
 import shlex
 import shutil
 import subprocess
 import sys
 from collections.abc import Callable
-from functools import partial
 
 from tests.manual import documented
 from tests.manual.shell import Shell
@@ -247,83 +245,6 @@ def on_hosts() -> None:
         operator.follow(repair_diverged_safekeepers, move_out_and_in, uninstall_and_come_back)
 
 
-def deploy_on_one_host(cluster: Cluster) -> None:
-    cluster.make_hosts("one")
-    groups = ("storage_broker", "control_plane", "proxies", "computes")
-    cluster.groups = {group: {"one": {}} for group in groups} | {"pageservers": {"one": {"pageserver_node_id": 1}}}
-    reach = json.loads(cluster.lab("inventory"))["_meta"]["hostvars"]["one"]
-    cluster.groups["safekeepers"] = {
-        f"sk{n}": reach | {"safekeeper_node_id": n, "safekeeper_pg_port": 5453 + n, "safekeeper_http_port": 7675 + n}
-        for n in (1, 2, 3)
-    }
-    cluster.variables |= {"neon_machine": "one", "remote_storage_local_path": f"{_DISK}/objects", "neon_projects": []}
-    cluster.play("site.yml")
-
-
-def _on_one(cluster: Cluster, command: str, user: str = "root") -> str:
-    return cluster.lab("exec", "one", "--", "/usr/sbin/runuser", "-l", user, "-c", command, patience_s=600)
-
-
-def import_and_export(cluster: Cluster) -> None:
-    """Debian's own server becomes a project, and that a directory again."""
-    on = partial(_on_one, cluster)
-    on("localedef -i en_US -f UTF-8 en_US.UTF-8 && pg_createcluster 15 old --locale en_US.UTF-8 --port 5440 --start -- -k")
-    on("createdb -p 5440 shop && psql -p 5440 shop -c \"CREATE TABLE words AS SELECT unnest('{a,B}'::text[]) w\"", "postgres")
-    on("psql -p 5440 shop -c 'GRANT CREATE ON SCHEMA public TO PUBLIC'", "postgres")  # for the table of the story's clients
-    on(f"psql -p 5440 -c \"ALTER ROLE postgres PASSWORD '{_PASSWORD}'\"", "postgres")
-    move_in = documented("ansible-playbook neon_services.cluster.import", {"old-server": "127.0.0.1"})
-    cluster.variables |= {"import_port": 5440, "import_password": "mistyped"}
-    cluster.operate(move_in, fails_with="password authentication failed")
-    cluster.variables["import_password"] = _PASSWORD
-    said = cluster.operate(f"{move_in} -vvv")
-    expect(said, "\ncopied ")
-    if _PASSWORD in said + on("journalctl"):
-        raise Failed("the source's password is in a log")
-    uri = re.findall(r'"(postgresql://[^"]+)"', said)[-1]
-    cluster.connection.write_text(f"{uri}&hostaddr={cluster.address('one')}")
-    cluster.ask("INSERT INTO words VALUES ('c')")
-
-    with cluster.serving():
-        expect(cluster.operate(documented("ansible-playbook neon_services.cluster.export")), "/srv/shop is a data directory")
-    on(documented("/usr/lib/postgresql/15/bin/pg_ctl"), "postgres")
-    expect(on(documented("psql -h /tmp"), "postgres"), "shop", "en_US.UTF-8")
-    expect(on("psql -h /tmp -p 5433 -U cloud_admin shop -Atc 'TABLE words ORDER BY w'", "postgres"), "a\nB\nc")
-
-
-def follow_and_cut_over(cluster: Cluster) -> None:
-    """The source of ``import_and_export``. Here the follower is in the sandbox of a real unit."""
-    on = partial(_on_one, cluster)
-    move_in = documented("ansible-playbook neon_services.cluster.import", {"old-server": "127.0.0.1", "shop": "live"})
-    expect(cluster.operate(f"{move_in} -e import_follow=physical"), "The branch main follows 127.0.0.1")
-    on("psql -p 5440 shop -c \"INSERT INTO words VALUES ('d')\"", "postgres")
-    expect(on("neon-admin source live"), "following")
-    on("pg_ctlcluster 15 old stop -m fast")
-    uri = re.findall(r"postgresql://\S+", on("neon-admin cutover live"))[-1]
-    if _PASSWORD in on("journalctl"):
-        raise Failed("the source's password is in a log")
-    cluster.connection.write_text(f"{uri}&hostaddr={cluster.address('one')}")
-    expect(str(cluster.ask("SELECT string_agg(w, '' ORDER BY w) FROM words")), "aBd")
-
-
-def follow_a_part(cluster: Cluster) -> None:
-    """Neither excluded table has a key, so the source would be refused with them."""
-    on = partial(_on_one, cluster)
-    on("pg_conftool 15 old set wal_level logical && pg_ctlcluster 15 old start")
-    on("psql -p 5440 shop -c 'CREATE TABLE kept (n int PRIMARY KEY); CREATE SCHEMA logs CREATE TABLE lines ()'", "postgres")
-    move_in = documented("ansible-playbook neon_services.cluster.import", {"old-server": "127.0.0.1", "shop": "part"})
-    move_in += " -e import_follow=logical -e import_dbname=shop -e import_exclude_schemas=logs"
-    cluster.operate(move_in, fails_with="have no replica identity")
-    expect(cluster.operate(f"{move_in} -e import_exclude_tables=public.words"), "The branch main follows 127.0.0.1")
-
-
-def transfer() -> None:
-    with Cluster("transfer", {}) as cluster:
-        deploy_on_one_host(cluster)
-        import_and_export(cluster)
-        follow_and_cut_over(cluster)
-        follow_a_part(cluster)
-
-
 def first_cluster() -> None:
     """The README's cluster, in a copy of the tree and a lab of its own: ``make destroy`` must not take a developer's away."""
     clone = REPOSITORY / "build/stories" / "first-cluster"
@@ -347,5 +268,4 @@ def first_cluster() -> None:
 PARTS = {
     "runbooks-hosts": on_hosts,
     "runbooks-first-cluster": first_cluster,
-    "runbooks-transfer": transfer,
 }

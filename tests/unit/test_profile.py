@@ -92,7 +92,7 @@ def test_every_file_that_turns_a_default_of_postgres_off_is_listed():
     ("twin", "part"),
     [
         ("differential-seeds", profile.AUTOVACUUM),
-        ("story-runbooks-transfer", profile.MESH),
+        ("story-backups", profile.MESH),
         ("story-from-0.4.0", profile.STANDBY),
         ("suites-15", profile.DEBIAN_13),
         ("suites-16", profile.JIT),
