@@ -9,7 +9,14 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 #: The commit of each released version.
-RELEASES = {"0.1.0": "76b59c7", "0.2.0": "d8bc684", "0.3.0": "f87d9489", "0.4.0": "576b68b0", "0.5.0": "3f445303"}
+RELEASES = {
+    "0.1.0": "76b59c7",
+    "0.2.0": "d8bc684",
+    "0.3.0": "f87d9489",
+    "0.4.0": "576b68b0",
+    "0.5.0": "3f445303",
+    "0.6.0": "982bf42f",
+}
 #: Those whose Python names stay. Newer names are internal (docs/operate/upgrade.md).
 WITH_PUBLIC_NAMES = [RELEASES[version] for version in ("0.1.0", "0.2.0", "0.3.0")]
 

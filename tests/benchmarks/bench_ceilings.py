@@ -45,6 +45,7 @@ _LEGEND = """Each table has the CPU time of a service for one unit of work, in m
 The ceiling is the rate that "in sequence" allows. Postgres and the helpers have none, because they are many processes."""
 _NOTABLE_SHARE = 0.04  # of the busiest service's time
 _CLIENTS, _LOGINS, _WAKES = 16, 200, 11
+_MEASURABLE_RELEASES = list(RELEASES)[list(RELEASES).index("0.5.0") :]
 
 
 @contextlib.contextmanager
@@ -196,7 +197,7 @@ def main():
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.bench_ceilings", description=__doc__)
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=f"of {', '.join(known)} (default: all)")
     parser.add_argument("--cores", type=int, help="start the threads of a host with so many (default: this host's)")
-    parser.add_argument("--release", choices=list(RELEASES)[-1:], help="measure that release instead of the working tree")
+    parser.add_argument("--release", choices=_MEASURABLE_RELEASES, help="measure that release instead of the working tree")
     parser.add_argument("--rows", type=int, default=600_000)
     parser.add_argument("--seconds", type=int, default=5, help="of each run of pgbench")
     arguments = parser.parse_args()

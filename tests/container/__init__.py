@@ -1,5 +1,6 @@
 """The container image, with podman: ``python -m tests.container pytest tests/container``."""
 
-#: The volumes of this commit's image must open. It runs three safekeepers. No release has an image yet.
-EARLIER_COMMIT = "ad0f7999"
-EARLIER_IMAGE = f"neon-local:{EARLIER_COMMIT}"
+from tests.releases import RELEASES
+
+#: The images whose volumes must open, by commit. The first is no release, and runs three safekeepers instead of one.
+EARLIER_IMAGES = {commit: f"neon-local:{commit}" for commit in ("ad0f7999", RELEASES["0.6.0"])}

@@ -10,7 +10,7 @@ import sys
 import zlib
 
 from tests.clients import __main__ as clients
-from tests.container import EARLIER_COMMIT, EARLIER_IMAGE
+from tests.container import EARLIER_IMAGES
 from tests.manual import REPOSITORY, documented
 from tests.releases import released_tree
 
@@ -45,8 +45,9 @@ def main(arguments):
     subprocess.run([REPOSITORY / "tools/install-packages", "container"], check=True)
     _configure_podman()
     subprocess.run(f"ENGINE=podman {documented('make image BASE=mmdebstrap')}", shell=True, cwd=REPOSITORY, check=True)
-    build_earlier = [released_tree(EARLIER_COMMIT) / "tools/build-image", EARLIER_IMAGE, "mmdebstrap"]
-    subprocess.run(build_earlier, env=os.environ | {"ENGINE": "podman"}, check=True)
+    for commit, image in EARLIER_IMAGES.items():
+        build_earlier = [released_tree(commit) / "tools/build-image", image, "mmdebstrap"]
+        subprocess.run(build_earlier, env=os.environ | {"ENGINE": "podman"}, check=True)
     subprocess.run(["podman", "image", "prune", "--force", "--filter=until=24h"], check=True, stdout=subprocess.DEVNULL)
     return clients.main(arguments, _CLIENTS)
 

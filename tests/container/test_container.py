@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from tests.clients import INSTALLED, install_neonctl
-from tests.container import EARLIER_IMAGE
+from tests.container import EARLIER_IMAGES
 from tests.manual import REPOSITORY, documented, example_files
 from tests.manual.shell import Shell
 from tests.manual.transcript import transcript
@@ -138,10 +138,11 @@ def test_the_data_is_where_pgdata_says_also_in_a_directory_of_root(tmp_path):
         podman("rm", "--force", "db")
 
 
-def test_the_volume_of_an_earlier_image_opens_after_a_kill(shell):
+@pytest.mark.parametrize("image", EARLIER_IMAGES.values())
+def test_the_volume_of_an_earlier_image_opens_after_a_kill(shell, image):
     options = ("--volume=db:/var/lib/postgresql/data", f"--env=NEON_API_KEY={KEY}")
     shell.environment |= {"NEON_API_HOST": "http://127.0.0.1:14480/api/v2", "NEON_API_KEY": KEY}
-    run(*options, image=EARLIER_IMAGE)
+    run(*options, image=image)
     wait_healthy()
     execute(URL, "create table t as select generate_series(1, 10000) n")
     shell.run("neonctl branches create --name half")

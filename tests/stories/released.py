@@ -168,4 +168,5 @@ PARTS = {
     "from-0.3.0": partial(from_release, "0.3.0"),
     "from-0.4.0": partial(from_release, "0.4.0"),
     "from-0.5.0": partial(from_release, "0.5.0", EVERY_SERVICE),
+    "from-0.6.0": partial(from_release, "0.6.0", EVERY_SERVICE),
 }

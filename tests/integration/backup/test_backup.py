@@ -58,8 +58,9 @@ def after_newest_base(backups):
     wait_until(lambda: time.time() > backups.catalog()["chains"][-1]["bases"][-1]["time_s"], "the base's time", 5)
 
 
-def test_the_backup_of_the_last_release_is_continued(whole, shell, shop):
-    backups = Backups(admin_shell(whole, whole.base / "released", released_python(RELEASES["0.5.0"]).parent), shop)
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+def test_the_backup_of_a_release_is_continued(whole, shell, shop, version):
+    backups = Backups(admin_shell(whole, whole.base / f"released-{version}", released_python(RELEASES[version]).parent), shop)
     early = insert(shop)
     backups.run()
     backups.shell = shell

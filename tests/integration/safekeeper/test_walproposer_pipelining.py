@@ -19,7 +19,9 @@ COMMITS = 8
 WAITING = "select pg_current_wal_flush_lsn()::text from pg_stat_activity where wait_event = 'SyncRep'"
 
 
-@pytest.mark.parametrize("versions", [("0.2.0", "0.3.0"), ("0.3.0", "0.4.0"), ("0.4.0", "0.5.0")], ids="+".join)
+@pytest.mark.parametrize(
+    "versions", [("0.2.0", "0.3.0"), ("0.3.0", "0.4.0"), ("0.4.0", "0.5.0"), ("0.5.0", "0.6.0")], ids="+".join
+)
 async def test_commits_reach_safekeepers_of_every_release_while_no_answer_arrives(
     world: World, versions: tuple[str, str]
 ) -> None:
