@@ -12,6 +12,8 @@ from tests.stories.runbooks import expect
 from tests.suites.other_release import RELEASES
 
 NAME = "transfer"
+#: The owner of the source's database. The import keeps its password, but the control plane does not learn it.
+_OWNER = "postgres"
 _PASSWORD = "not-a-secret-but-a-test-value"
 _MAJOR = RELEASES[profile.RELEASE][0]
 #: The source runs beside the services of this host. Followers on the other hosts reach it over the lab's network.
@@ -62,7 +64,7 @@ def make_source(cluster: Cluster) -> None:
     on(cluster, _SOURCE, "createdb -p 5440 shop", "postgres")
     on_source(cluster, "CREATE TABLE words AS SELECT unnest('{a,B}'::text[]) w")
     on_source(cluster, "GRANT CREATE ON SCHEMA public TO PUBLIC")  # for the table of the story's clients
-    on_source(cluster, f"ALTER ROLE postgres PASSWORD '{_PASSWORD}'")
+    on_source(cluster, f"ALTER ROLE {_OWNER} PASSWORD '{_PASSWORD}'")
 
 
 def import_project(cluster: Cluster) -> None:
@@ -119,4 +121,4 @@ def follow_a_part(cluster: Cluster) -> None:
 
 def lose_the_last_stored_password(cluster: Cluster) -> None:
     cluster.ask("ALTER ROLE neondb_owner PASSWORD 'only-the-owner-knows-this-one'")
-    cluster.play("playbooks/verify.yml", fails_with="the password of role postgres is not stored")
+    cluster.play("playbooks/verify.yml", fails_with=f"the password of role {_OWNER} is not stored")
