@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
+from neon_services.ground import linux
 from neon_services.ground.disk import Disk, Views
 from simulation.file_system import SECTOR, DiskFaults, SimulatedDirectory, SimulatedFile, SimulatedFileSystem
 
@@ -176,7 +177,7 @@ class SimulatedDisk(Disk):
         if faults.short_write and len(data) > 1 and faults.rng.random() < faults.short_write:
             data = data[: faults.rng.randint(1, len(data) - 1)]
         file.write(data, offset)
-        if flags & os.RWF_DSYNC:
+        if flags & linux.RWF_DSYNC:
             self._sync(file, offset // SECTOR, (offset + len(data) - 1) // SECTOR)
         return len(data)
 

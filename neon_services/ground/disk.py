@@ -14,6 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, BinaryIO
 
+from neon_services.ground import linux
 from neon_services.ground.cores import usable_cores
 
 # These make the next WAL segments of all timelines. A commit that needs its segment must not queue behind those of the others.
@@ -41,7 +42,7 @@ class Disk:
 
     def pwritev(self, descriptor: int, views: Views, offset: int, flags: int) -> int:
         """Write at a place; the number of bytes written, which may be fewer than given."""
-        return os.pwritev(descriptor, views, offset, flags)
+        return linux.pwritev(descriptor, views, offset, flags)
 
     def pread(self, descriptor: int, count: int, offset: int) -> bytes:
         """At most ``count`` bytes from a place; none at the end of the file."""
@@ -49,7 +50,7 @@ class Disk:
 
     def preadv(self, descriptor: int, views: list[memoryview | bytearray], offset: int, flags: int = 0) -> int:
         """Read into buffers from a place; the number of bytes. With ``RWF_NOWAIT`` OSError when that would wait."""
-        return os.preadv(descriptor, views, offset, flags)
+        return linux.preadv(descriptor, views, offset, flags)
 
     def size(self, descriptor: int) -> int:
         """Length of the file in bytes."""

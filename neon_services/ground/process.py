@@ -20,6 +20,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import NoReturn
 
+from neon_services.ground import linux
 from neon_services.ground.errors import ClusterTakenOver, ConfigError, NeonError
 
 log = logging.getLogger(__name__)
@@ -119,7 +120,7 @@ class WatchedProcess:
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self._descriptor = os.pidfd_open(pid)
+        self._descriptor = linux.pidfd_open(pid)
         self._loop = asyncio.get_running_loop()
         #: Done when it has ended.
         self.ended: asyncio.Future[None] = self._loop.create_future()
@@ -136,10 +137,10 @@ class WatchedProcess:
         poll.register(self._descriptor, select.POLLIN)
         return not poll.poll(0)
 
-    def signal(self, number: signal.Signals) -> None:
+    def signal(self, number: int) -> None:
         """Send a signal, if it still lives."""
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._descriptor, number)
+            linux.pidfd_send_signal(self._descriptor, number)
 
     def close(self) -> None:
         """Watch it no longer."""

@@ -22,6 +22,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO
 
+from neon_services.ground import linux
 from neon_services.local.processes import descendants
 from tests.releases import RELEASES
 from tests.shards import GATE, MAKE_TEST, PARTS, REPOSITORY, Part, results
@@ -161,7 +162,7 @@ class Gate:
 
 
 def _wait_for_one(processes: Sequence[subprocess.Popen[bytes]]) -> subprocess.Popen[bytes]:
-    handles = {os.pidfd_open(process.pid): process for process in processes}
+    handles = {linux.pidfd_open(process.pid): process for process in processes}
     try:
         ended = handles[select.select(list(handles), [], [])[0][0]]
     finally:

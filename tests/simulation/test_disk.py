@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from neon_services.ground import linux
 from neon_services.ground.disk import write_all
 from neon_services.ground.durable import replace_durably
 from simulation.disk import ProcessDied, SimulatedDisk
@@ -60,7 +61,7 @@ def test_a_synchronous_write_makes_its_own_sectors_durable_only() -> None:
     for rig in rigs():
         descriptor = rig.make(b"o" * SECTOR * 2)
         rig.disk.pwritev(descriptor, [b"a" * SECTOR], 0, 0)
-        rig.disk.pwritev(descriptor, [b"b" * SECTOR], SECTOR, os.RWF_DSYNC)
+        rig.disk.pwritev(descriptor, [b"b" * SECTOR], SECTOR, linux.RWF_DSYNC)
         content = rig.after_power_loss()
         assert content is not None and content[SECTOR:] == b"b" * SECTOR
         lost += content[:1] == b"o"
@@ -133,7 +134,7 @@ def test_short_writes_are_continued() -> None:
     for rig in rigs():
         rig.faults.short_write = 0.5
         descriptor = rig.disk.open(FILE, os.O_RDWR | os.O_CREAT)
-        write_all(rig.disk, descriptor, [b"some", b"thing"], 2, os.RWF_DSYNC)
+        write_all(rig.disk, descriptor, [b"some", b"thing"], 2, linux.RWF_DSYNC)
         assert rig.disk.pread(descriptor, 100, 0) == b"\0\0something"
 
 

@@ -15,6 +15,7 @@ REPOSITORY = Path(__file__).parents[2]
 HEADERS = [*sorted(REPOSITORY.glob("neon_native/*/*.h")), REPOSITORY / "postgres_ext/waldec/waldec.h"]
 #: By module: the C type or constant that each name mirrors. Python knows only the beginning of a type that ends in "...".
 MIRRORS = {
+    "ground.linux": {"_Iovec": "struct iovec"},
     "lanes.event_loop": {"_Event": "LaneEvent"},
     "lanes.structures": {
         "CLane": "Lane",
@@ -108,7 +109,7 @@ def function_check(name, result, *arguments):
 
 
 def complaints(mirrors, signatures):
-    lines = [f'#include "{header}"' for header in HEADERS]
+    lines = [f'#include "{header}"' for header in ("sys/uio.h", *HEADERS)]
     lines += [f'_Static_assert({check}, "{check}");' for name, mirror in mirrors for check in mirror_checks(name, mirror)]
     lines += [function_check(name, *signature) for name, signature in signatures.items()]
     includes = [f"-I{folder}" for folder in {REPOSITORY / "neon_native", *(header.parent for header in HEADERS)}]

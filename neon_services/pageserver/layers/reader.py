@@ -20,6 +20,7 @@ import numpy as np
 import zstandard
 from crc32c import crc32c
 
+from neon_services.ground import linux
 from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
@@ -399,7 +400,7 @@ class LayerFile:
         buffer = bytearray(size)
         kept: OpenFile | None = self._descriptors.get(self.number)
         try:
-            if kept is not None and self._disk.preadv(kept.number, [buffer], start, os.RWF_NOWAIT) == size:
+            if kept is not None and self._disk.preadv(kept.number, [buffer], start, linux.RWF_NOWAIT) == size:
                 return buffer
         except OSError:
             pass  # not in the page cache, or the file system cannot tell: a thread may wait for it

@@ -8,6 +8,7 @@ import asyncio
 import os
 from pathlib import Path
 
+from neon_services.ground import linux
 from neon_services.ground.lsn import INVALID_LSN, format_lsn
 from neon_services.safekeeper.log.remote_wal import RemoteSegmentReader, RemoteWal, WalNotHere
 from neon_services.safekeeper.log.segments import SegmentDirectory
@@ -68,7 +69,7 @@ class WalReader:
         if self._nowait:
             buffer = bytearray(count)
             try:
-                got = os.preadv(descriptor, [buffer], offset, os.RWF_NOWAIT)
+                got = linux.preadv(descriptor, [buffer], offset, linux.RWF_NOWAIT)
                 data = bytes(memoryview(buffer)[:got])
             except BlockingIOError:
                 pass

@@ -29,6 +29,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
+from neon_services.ground import linux
 from neon_services.ground.disk import REAL_DISK, Disk, try_writeback, write_all
 from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.lsn import INVALID_LSN, Lsn, format_lsn
@@ -338,7 +339,7 @@ class WalStore:
         """One write that is also the sync; False on a file system that cannot do that."""
         if self._can_dsync:
             try:
-                self._write_part(views, offset, length, os.RWF_DSYNC)
+                self._write_part(views, offset, length, linux.RWF_DSYNC)
                 self._has_dsynced = True
                 return True
             except OSError as error:

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from neon_services.consensus.acceptor import Acceptor, ProposerConnection
+from neon_services.ground import linux
 from neon_services.ground.disk import REAL_DISK, Views, write_all
 from neon_services.ground.errors import NeonError, invariant
 from neon_services.ground.lsn import INVALID_LSN, Lsn
@@ -101,7 +102,7 @@ class AppendLane(Lane):
         c.write_lsn, c.flush_lsn, c.timeline_start_lsn = store.write_lsn, store.flush_lsn, state.timeline_start_lsn
         c.commit_lsn = c.truncate_lsn = INVALID_LSN
         c.early_bytes = store.early_bytes if store.disk is REAL_DISK else 0
-        c.flags, c.error = os.RWF_DSYNC, 0
+        c.flags, c.error = linux.RWF_DSYNC, 0
         self.notify_delay_changed()
         answer = FRAMED_APPEND_RESPONSE.pack(
             b"d",

@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from neon_services.ground import linux
+
 ROOT = Path(__file__).resolve().parents[3]
 
 
@@ -92,8 +94,11 @@ def test_clients_stop_before_the_services_that_they_use(uninstall: ModuleType) -
     assert uninstall.in_stop_order(sorted(units)) == units
 
 
-def test_endpoints_get_the_time_to_shut_down(uninstall: ModuleType, tmp_path: Path) -> None:
+def test_endpoints_get_the_time_to_shut_down(uninstall: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the first process of an endpoint is signalled: it stops Postgres before the walproposer."""
+    if not hasattr(os, "pidfd_open"):  # the module runs on a host's Python, which has both
+        monkeypatch.setattr(os, "pidfd_open", linux.pidfd_open, raising=False)
+        monkeypatch.setattr(signal, "pidfd_send_signal", linux.pidfd_send_signal, raising=False)
     scripts = {
         "ep-clean": "trap 'kill -0 $! && echo its child was left alone; exit' TERM; sleep 60 >&- & echo $$ $!; wait",
         "ep-stuck": "trap '' TERM; echo $$; exec sleep 60",

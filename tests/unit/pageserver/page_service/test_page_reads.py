@@ -1,7 +1,6 @@
 """The fast ways to pages give what the vectored read of any values gives, whatever the layers are like."""
 
 import asyncio
-import os
 import random
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,6 +9,7 @@ import numpy as np
 import pytest
 
 from neon_services.compat.page_copies import copy_images
+from neon_services.ground import linux
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag, relation_block
@@ -32,7 +32,7 @@ HI, FIRST_LO = relation_block(RelTag(1663, 5, 16384, 0), 0)
 @pytest.fixture(autouse=True)
 def files_are_in_the_page_cache(monkeypatch):
     """``page_now`` gives up on a block that the kernel has just evicted, which it may do at any time."""
-    monkeypatch.setattr(os, "RWF_NOWAIT", 0)
+    monkeypatch.setattr(linux, "RWF_NOWAIT", 0)
 
 
 async def _overwrite(requests: Sequence[RedoRequest]) -> list[RedoResult]:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from neon_services.ground import linux
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.lsn import Lsn
 from neon_services.safekeeper.log import wal_store
@@ -42,7 +43,7 @@ def test_only_record_ends_are_reported(tmp_path: Path) -> None:
 
 def test_flush_is_one_durable_write_per_batch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[tuple[str, int]] = []
-    real = os.pwritev
+    real = linux.pwritev
 
     def pwritev(descriptor: int, views: Any, offset: int, flags: int = 0) -> int:
         calls.append(("pwritev", flags))
@@ -50,12 +51,12 @@ def test_flush_is_one_durable_write_per_batch(tmp_path: Path, monkeypatch: pytes
 
     wal = WalMaker(START, SEGMENT).records(20, 500)
     store = begin(new_store(tmp_path))
-    monkeypatch.setattr(os, "pwritev", pwritev)
+    monkeypatch.setattr(linux, "pwritev", pwritev)
     monkeypatch.setattr(os, "fdatasync", lambda _: calls.append(("fdatasync", 0)))
     for end in wal.record_ends:
         store.write(store.write_lsn, wal.slice(store.write_lsn, end))
     store.flush()
-    assert calls == [("pwritev", os.RWF_DSYNC)]
+    assert calls == [("pwritev", linux.RWF_DSYNC)]
     assert store.flush_lsn == wal.end
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from neon_services.ground import linux
 from neon_services.safekeeper.diagnostics.failpoints import FailpointPanic
 from neon_services.safekeeper.log import segments
 from neon_services.safekeeper.log.segments import SCRATCH_NAME
@@ -23,8 +24,8 @@ class FailingDisk:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.broken = ""
-        for name in ("pwritev", "fdatasync", "fsync"):
-            monkeypatch.setattr(os, name, self._wrap(name, getattr(os, name)))
+        for owner, name in ((linux, "pwritev"), (os, "fdatasync"), (os, "fsync")):
+            monkeypatch.setattr(owner, name, self._wrap(name, getattr(owner, name)))
 
     def _wrap(self, name: str, real: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any) -> Any:
@@ -143,7 +144,7 @@ def test_an_unforeseen_error_in_mid_write_acknowledges_nothing(
         raise error
 
     with monkeypatch.context() as patched:
-        patched.setattr(*{"pwritev": (os, "pwritev"), "rename": (Path, "rename")}[where], fail)
+        patched.setattr(*{"pwritev": (linux, "pwritev"), "rename": (Path, "rename")}[where], fail)
         with pytest.raises(type(error)):
             append(store, wal, wal.end)
     durable = len(stored(tmp_path, START, flushed)) + START
@@ -191,7 +192,8 @@ class Snapshots:
         self._target = target
         self.taken: list[tuple[str, int, Path]] = []
         self.promised = 0  # what was reported durable so far
-        for name in ("pwritev", "ftruncate", "fsync", "fdatasync"):
+        monkeypatch.setattr(linux, "pwritev", self._wrap("pwritev", linux.pwritev))
+        for name in ("ftruncate", "fsync", "fdatasync"):
             monkeypatch.setattr(os, name, self._wrap(name, getattr(os, name)))
         for name in ("rename", "unlink"):
             monkeypatch.setattr(Path, name, self._wrap(name, getattr(Path, name)))

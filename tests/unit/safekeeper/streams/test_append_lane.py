@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from neon_services.consensus.acceptor import ProposerConnection, run
+from neon_services.ground import linux
 from neon_services.ground.disk import Views
 from neon_services.ground.errors import InvariantViolated, ProtocolViolation
 from neon_services.ground.lsn import Lsn
@@ -243,8 +244,8 @@ def test_a_short_write_is_completed(tmp_path: Path) -> None:
     node = Node(tmp_path / "node").open_lane()
 
     def short(descriptor: int, views: Views, offset: int, flags: int) -> int:
-        assert flags == os.RWF_DSYNC
-        return os.pwritev(descriptor, [bytes(views[0][:100])], offset, flags)
+        assert flags == linux.RWF_DSYNC
+        return linux.pwritev(descriptor, [bytes(views[0][:100])], offset, flags)
 
     node.disk.meddle = short
     answer = node.in_c(good(wal))
