@@ -205,4 +205,4 @@ def recover(cluster: Cluster) -> Result:
         | {"lost_up_to": b["noted_lsn"] if b["lost_bytes"] else None}
         for b in branches
     ]
-    return Result(rows, f"Branches restored: {sum(row['restored'] for row in rows)}.")
+    return Result(rows, f"Branches restored: {sum(b['restored'] for b in branches)}.")

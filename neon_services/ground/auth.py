@@ -126,7 +126,7 @@ def verified_claims(token: str, keys: Sequence[Ed25519PublicKey], *, leeway_s: f
         raise InvalidToken("the token is not a signed JSON web token")
     for key in keys:
         try:
-            return jwt.decode(token, key, algorithms=[ALGORITHM], options=_OPTIONS, leeway=leeway_s)
+            return jwt.decode(token, jwt.Key.load(key, ALGORITHM), algorithms=[ALGORITHM], options=_OPTIONS, leeway=leeway_s)
         except jwt.InvalidAlgorithmError:
             raise InvalidToken(f"the token is not signed with {ALGORITHM}") from None
         except jwt.InvalidSignatureError:
@@ -152,7 +152,7 @@ def bearer_token(authorization: str | None) -> str:
 
 def sign_token(key: Ed25519PrivateKey, claims: dict[str, Any]) -> str:
     """A token with these claims. Services only check tokens; this is for the owner of the private key."""
-    return jwt.encode(claims, key, algorithm=ALGORITHM)
+    return jwt.encode(claims, jwt.Key.load(key, ALGORITHM))
 
 
 # -- keys

@@ -82,7 +82,7 @@ class Process:
         """Whether the process lives."""
         return self.popen is not None and self.popen.poll() is None
 
-    def signal(self, number: signal.Signals) -> None:
+    def signal(self, number: int) -> None:
         """Send a signal to this process only."""
         assert self.popen is not None
         self.popen.send_signal(number)

@@ -31,7 +31,7 @@ _WATCHED: tuple[tuple[Any, str], ...] = (
     (asyncio.BaseEventLoop, "call_at"),
     (asyncio.Timeout, "reschedule"),
     (socket.socket, "settimeout"),
-    (subprocess.Popen, "_remaining_time"),
+    (subprocess, "_time"),
 )
 #: A busy machine stops a process for this long only rarely, so each repetition does it on purpose, before a few callbacks.
 _STALL_S, _STALLS = 0.1, 2

@@ -191,6 +191,7 @@ def test_a_former_path_gives_the_same_objects():
         assert current.__name__ == new, "an alias must not lead to another alias"
         if new.startswith(f"{old}."):
             own = [name for name, value in vars(current).items() if getattr(value, "__module__", None) == new]
+            own = [name for name in own if name != "__annotate__"]  # Python makes that function for a module's annotations
             assert own and all(getattr(former, name) is getattr(current, name) for name in own), old
         else:
             assert former is current, old

@@ -1,7 +1,7 @@
 """``GET /audit``: who did what."""
 
 import re
-from typing import Annotated, NotRequired, TypedDict
+from typing import Annotated, Any, NotRequired, TypedDict
 
 import msgspec
 from aiohttp import web
@@ -23,6 +23,11 @@ _PAGE, _PAGE_MAX, _ID_MAX = 50, 200, 2**63
 class AuditEvent(Event, frozen=True, kw_only=True):
     id: str  # type: ignore[assignment]  # JavaScript cannot hold the number
     time: resources.Time
+
+
+def _listed(event: Event) -> AuditEvent:
+    fields: dict[str, Any] = msgspec.structs.asdict(event) | {"id": str(event.id)}
+    return AuditEvent(**fields, time=format_time(event.id / 1e9))
 
 
 class AuditEvents(TypedDict):
@@ -58,5 +63,5 @@ class AuditHandlers:
             raise Refused(500, str(error)) from error
         # Earlier releases recorded only the status.
         events = [e if e.outcome or (e.status or 0) < 400 else replace(e, outcome=outcome_of(e.status or 0)) for e in events]
-        listed = [AuditEvent(**msgspec.structs.asdict(e) | {"id": str(e.id)}, time=format_time(e.id / 1e9)) for e in events]
+        listed = [_listed(e) for e in events]
         return {"events": listed, "pagination": {"cursor": listed[-1].id}} if len(listed) == limit else {"events": listed}

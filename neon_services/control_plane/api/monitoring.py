@@ -79,9 +79,8 @@ class MonitoringHandlers:
         """Get the CPU, memory, connections, cache hit ratio and lag of up to a week, with their limits."""
         hours = query_number(request, "hours", 1, HISTORY_HOURS)
         found = msgspec.convert(await self._ask(request, f"metrics?hours={hours}"), Samples)
-        samples = [
-            MetricsSample(**msgspec.structs.asdict(sample) | {"time": format_time(sample.time)}) for sample in found.samples
-        ]
+        fields: list[dict[str, Any]] = [msgspec.structs.asdict(one) | {"time": format_time(one.time)} for one in found.samples]
+        samples = [MetricsSample(**one) for one in fields]
         return {"interval_seconds": found.interval_seconds, "samples": samples}
 
     async def _ask(self, request: web.Request, path: str) -> Any:

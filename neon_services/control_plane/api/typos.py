@@ -4,11 +4,12 @@ Unknown fields are ignored, because Neon's clients send some. But ignoring ``sou
 """
 
 import functools
-import os
 import re
 from collections.abc import Callable, Iterator
 
 import msgspec
+
+from neon_services.ground.text import common_prefix
 
 _LETTERS_MIN = 6  # shorter names that differ in one letter are different words
 
@@ -43,6 +44,6 @@ def _resembles(name: str, known: str) -> bool:
     one, other = (re.sub("[_-]", "", text.lower()) for text in (name, known))
     if len(other) < _LETTERS_MIN or one == f"{other}s":
         return one == other
-    same = len(os.path.commonprefix([one, other]))  # noqa: RUF071
+    same = len(common_prefix([one, other]))
     one, other = one[same:], other[same:]
     return one[1:] in (other, other[1:]) or one == other[1:] or one == other[1::-1] + other[2:]

@@ -7,7 +7,6 @@ log that is whole but shorter is left alone: it may be a restored copy, or anoth
 import asyncio
 import contextlib
 import logging
-import os
 
 from neon_services.control_plane.state.log import (
     ENTRIES,
@@ -21,6 +20,7 @@ from neon_services.control_plane.state.log import (
 )
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.remote_storage import ObjectNotFound, StoredObject
+from neon_services.ground.text import common_prefix
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ class LogRepair:
         number = self._log.number
         snapshots = await self._numbered(SNAPSHOTS)
         first = max((n for n in snapshots if n <= number), default=1)
-        entries = await self._numbered(os.path.commonprefix([entry_key(first), entry_key(number + SNAPSHOT_EVERY)]))  # noqa: RUF071
+        entries = await self._numbered(common_prefix([entry_key(first), entry_key(number + SNAPSHOT_EVERY)]))
         if max(entries | snapshots, default=0) > number:
             await self._log.read()
             if self._log.number == number:

@@ -5,6 +5,7 @@ The control plane lists them from here, so a list is what Postgres has committed
 
 import re
 import struct
+from typing import Any
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
@@ -34,7 +35,7 @@ async def read_shared_catalogs(timeline: Timeline, lsn: Lsn) -> StoredCatalog:
         ]
     membership = struct.Struct("<4xII" if postgres_major(timeline.pg_version).membership_has_oid else "<II")
     try:
-        roles = sorted((*_ROLE.unpack_from(row.data), row) for row in role_rows)
+        roles: list[tuple[Any, ...]] = sorted((*_ROLE.unpack_from(row.data), row) for row in role_rows)
         names = {oid: _name(name) for oid, name, *_ in roles}
         privileged = {oid for oid, _, superuser, *_ in roles if superuser or names[oid] in HOST_ROLES}
         reaching = _with_members(privileged, [membership.unpack_from(row.data) for row in member_rows])

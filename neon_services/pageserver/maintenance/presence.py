@@ -4,7 +4,6 @@ The scrubber would take days to get there. This only lists objects, which costs 
 """
 
 import asyncio
-import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from dataclasses import dataclass
 from neon_services.ground.errors import NeonError
 from neon_services.ground.remote_storage import RemoteStorage
 from neon_services.ground.supervision import report_failure
+from neon_services.ground.text import common_prefix
 from neon_services.pageserver.layers.layer_map import LayerView
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.remote_layout import index_key, timeline_prefix
@@ -50,7 +50,7 @@ class PresenceCheck:
             expected = {timeline: await _uploaded_layers(timeline) for timeline in timelines}  # before the listing begins
             indexes = {timeline: _index_keys(timeline) for timeline in timelines}
             keys = [key for timeline, layers in expected.items() for key in (*indexes[timeline], *layers)]
-            present = {one.key: one.size for one in await self.remote.list_objects(os.path.commonprefix(keys))}  # noqa: RUF071
+            present = {one.key: one.size for one in await self.remote.list_objects(common_prefix(keys))}
             for timeline, layers in expected.items():
                 try:
                     await self._repair(timeline, indexes[timeline], layers, present)

@@ -6,7 +6,6 @@ Invariant: a finding is confirmed by a second listing, of that timeline alone, b
 import asyncio
 import itertools
 import logging
-import os
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
@@ -16,6 +15,7 @@ from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import segment_file_name
 from neon_services.ground.remote_storage import RemoteStorage, RemoteStorageError, StoredObject
 from neon_services.ground.supervision import report_failure
+from neon_services.ground.text import common_prefix
 from neon_services.safekeeper.log.control_file import DELETING, UPLOADED
 from neon_services.safekeeper.log.remote_wal import Offloaded, timeline_prefix, whole_names
 from neon_services.safekeeper.offload.partial_backup import awaits_full_segment, send_partial
@@ -51,7 +51,7 @@ async def check_presence(
         prefix = timeline_prefix(timeline.ttid)
         groups[prefix[0]][prefix] = timeline
     for group in groups.values():
-        common = os.path.commonprefix(list(group))  # noqa: RUF071
+        common = common_prefix(group)
         objects = await _list_unless_slow(storage, common, {} if slow_until is None else slow_until)
         for prefix, timeline in group.items():
             await asyncio.sleep(0)  # there may be thousands, and commits wait

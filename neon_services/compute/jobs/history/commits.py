@@ -110,7 +110,7 @@ def ends_in(batch: WalBatch, database: int, major: int) -> tuple[np.ndarray, np.
     ends["time_us"] = times_of_plain_xact_ends(batch, rows)
     subxids, parents, dropped = list[int](), list[int](), []
     for at in np.flatnonzero(~(are_plain_xact_ends(records) | are_xact_ends_with_database(batch))[rows]).tolist():
-        found = xact.parse_xact(int(own["info"][at]), main_data(batch, rows[at]), major)
+        found = xact.parse_xact(int(own["info"][at]), main_data(batch, int(rows[at])), major)
         xid = ends["xid"][at] = found.twophase_xid or int(own["xid"][at])
         subxids += found.subxacts
         parents += [at] * len(found.subxacts)

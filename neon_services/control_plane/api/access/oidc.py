@@ -120,9 +120,11 @@ class Provider:
             key = next((key for key in keys if header.get("kid") in (None, key.key_id)), None)
             if key is None:
                 raise jwt.InvalidTokenError("the provider does not publish its key")
+            if header.get("alg") not in _ALGORITHMS:
+                raise jwt.InvalidAlgorithmError(f"its algorithm is none of {', '.join(_ALGORITHMS)}")
             claims: dict[str, Any] = jwt.decode(
                 token,
-                key.key,
+                jwt.Key.load(key.key, header["alg"]),
                 _ALGORITHMS,
                 {"require": ["exp", "iat", "sub"]},
                 audience=settings.client_id,

@@ -37,11 +37,12 @@ class FakeProvider:
         now = int(time.time())
         claims = {"iss": self.issuer, "aud": "neon", "sub": "7", "iat": now, "exp": now + 60, "nonce": self.nonce} | self.claims
         claims = {name: value for name, value in claims.items() if value is not None}
+        key = self.signing and jwt.Key.load(self.signing, self.algorithm)
         names = ("authorization_endpoint", "token_endpoint", "jwks_uri", "userinfo_endpoint")
         return web.json_response(
             {
                 "jwks_uri": {"keys": [jwt.algorithms.ECAlgorithm.to_jwk(self.published.public_key(), as_dict=True)]},
-                "token_endpoint": {"access_token": "a", "id_token": jwt.encode(claims, self.signing, self.algorithm)},
+                "token_endpoint": {"access_token": "a", "id_token": jwt.encode(claims, key, self.algorithm)},
                 "userinfo_endpoint": {"sub": "7", "email": "ada@example.org"} | self.userinfo,
             }.get(
                 request.match_info["name"], {"issuer": self.issuer} | {n: f"{self.issuer}/{n}" for n in names} | self.metadata

@@ -39,5 +39,6 @@ def unpack(content: bytes, directory: Path) -> None:
 
 
 def test_tar_may_end_before_its_input(tmp_path: Path) -> None:
-    unpack(archive("PG_VERSION", "other"), tmp_path)
+    # An archive that is smaller than Python's write buffer would not reach tar before the last piece.
+    unpack(archive("PG_VERSION", *["other"] * (io.DEFAULT_BUFFER_SIZE // tarfile.BLOCKSIZE)), tmp_path)
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"PG_VERSION": "PG_VERSION", "other": "other"}
