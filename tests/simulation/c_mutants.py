@@ -83,7 +83,7 @@ def library_with(name: str) -> ctypes.CDLL:
         changed.write_text(source.replace(change.old, change.new))
         others = [path for path in CHANGED.parent.glob("*.c") if path != CHANGED]
         others += [*SOURCES.glob("wal/*.c"), *SOURCES.glob("threads/*.c")]
-        options = ["-shared", "-fPIC", "-O1", "-std=gnu11", "-D_GNU_SOURCE", "-DINVARIANT(condition)="]
+        options = ["-shared", "-fPIC", "-O1", "-std=gnu2x", "-D_GNU_SOURCE", "-DINVARIANT(condition)="]
         options += [f"-I{SOURCES / folder}" for folder in (".", "lane", "threads", "wal")]
         subprocess.run(["cc", *options, "-o", built, changed, *others], check=True)
         library = ctypes.CDLL(str(built))
