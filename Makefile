@@ -1,7 +1,10 @@
 # The commands a user needs: `make local`, `make cluster` and `make test`. See README.md.
 SHELL := /bin/bash
-PYTHON ?= /usr/bin/python3
+PYTHON ?= $(shell tools/find-python)
 VENV := .venv
+# Servers run Debian's Python. So do the benchmarks, and the releases that tests start.
+DEBIAN_VENV := .cache/debian-venv
+ON_DEBIAN_PYTHON := $(MAKE) --no-print-directory VENV=$(DEBIAN_VENV) PYTHON=/usr/bin/python3
 # Two files of tests at a time. The tests of a file share what it has started, so they stay together.
 PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder
 # What runs on the other Debian release's Postgres: the tests of what differs most between majors.
@@ -40,10 +43,10 @@ endif
 help: ## Show this text
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{sub(/:.*/, "", $$1); printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-$(VENV)/.ready: requirements.lock pyproject.toml
+$(VENV)/.ready: requirements.lock pyproject.toml .python-version
 	@tools/install-packages venv
 	@echo "making the virtual environment $(VENV) from requirements.lock"
-	@$(PYTHON) -m venv $(VENV)
+	@$(PYTHON) -m venv --clear $(VENV)
 	@$(VENV)/bin/pip install --quiet --disable-pip-version-check --require-hashes --no-compile -r requirements.lock
 	@$(VENV)/bin/python -m compileall -q -j0 -x '$(NEVER_IMPORTED)' $(VENV)/lib
 	@$(VENV)/bin/pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
@@ -52,6 +55,9 @@ $(VENV)/.ready: requirements.lock pyproject.toml
 # Services run as a user who may not write here: without the compiled modules each of their starts compiles them again.
 venv: $(VENV)/.ready ## Make the virtual environment in this clone
 	@$(VENV)/bin/python -m compileall -q neon_services
+
+debian-venv:
+	@$(ON_DEBIAN_PYTHON) venv
 
 packages:
 	@tools/install-packages venv build test shards lab
@@ -116,6 +122,9 @@ test-processes:
 test-playbooks:
 	@tools/part "playbooks" $(MAKE) --no-print-directory lint-playbooks
 
+test-debian-python: lab-check packages ext debian-venv ## The unit tests and the smoke tests on Debian's Python, which servers run
+	@tools/part --run $(ON_DEBIAN_PYTHON) check-unit test-processes
+
 test-other-major: lab-check packages venv ## Owner, API, restart and differential tests on the other Debian release's Postgres (17 on Debian 12)
 	@tools/part "other major: real processes" python -m tests.suites.other_release pytest -q $(PARALLEL) -m "not long" $(OTHER_MAJOR_TESTS)
 	@tools/part "other major: differential" $(MAKE) --no-print-directory differential OTHER_RELEASE=yes SEED=$(or $(NEON_SEED),3) STEPS=60 SHRINK=0
@@ -163,17 +172,17 @@ differential: venv ext ## The same SQL on an endpoint and on stock Postgres (SEE
 stories: lab-check packages venv ext ## Long stories of operators on hosts of the lab, under load (STORIES="recover upgrade", see docs/internals/testing.md)
 	@python -m tests.stories $(STORIES)
 
-bench: venv ext ## Measure what docs/performance.md reports (40 minutes; needs a quiet machine)
-	python -m tests.benchmarks
+bench: debian-venv ext ## Measure what docs/performance.md reports (40 minutes; needs a quiet machine)
+	$(DEBIAN_VENV)/bin/python -m tests.benchmarks
 
-ceilings: venv ext ## Project what each service could do with many cores of this machine's speed (2 minutes; needs a quiet machine)
-	python -m tests.benchmarks.bench_ceilings
+ceilings: debian-venv ext ## Project what each service could do with many cores of this machine's speed (2 minutes; needs a quiet machine)
+	$(DEBIAN_VENV)/bin/python -m tests.benchmarks.bench_ceilings
 
-scale: venv ext ## Print what grows with the projects and with a database, on a slow bucket (PROJECTS=20 and ten times as many, GIGABYTES=2; 30 minutes)
-	python -m tests.benchmarks.bench_control_plane
-	python -m tests.benchmarks.bench_layer_map
-	python -m tests.benchmarks.bench_many_projects --projects $(or $(PROJECTS),20)
-	python -m tests.benchmarks.bench_large_database --gigabytes $(or $(GIGABYTES),2)
+scale: debian-venv ext ## Print what grows with the projects and with a database, on a slow bucket (PROJECTS=20 and ten times as many, GIGABYTES=2; 30 minutes)
+	$(DEBIAN_VENV)/bin/python -m tests.benchmarks.bench_control_plane
+	$(DEBIAN_VENV)/bin/python -m tests.benchmarks.bench_layer_map
+	$(DEBIAN_VENV)/bin/python -m tests.benchmarks.bench_many_projects --projects $(or $(PROJECTS),20)
+	$(DEBIAN_VENV)/bin/python -m tests.benchmarks.bench_large_database --gigabytes $(or $(GIGABYTES),2)
 
 simulate: venv ## Run SEEDS schedules of the consensus simulation (SEEDS=20000)
 	python -m simulation --schedules $(or $(SEEDS),20000) --first $(or $(FIRST),$(NEON_SEED),0)
@@ -188,6 +197,6 @@ reference: venv ## Regenerate the tables and the OpenAPI document in docs/refere
 	python -m tools.reference
 
 include libraries.mk lab.mk
-.PHONY: help venv packages lint lint-python lint-javascript lint-playbooks check check-parts check-unit check-simulation check-style
+.PHONY: help venv debian-venv packages lint lint-python lint-javascript lint-playbooks check check-parts check-unit check-simulation check-style
 .PHONY: flaky release-gate rotation test test-parts test-packages test-venv test-hosts test-playbooks test-processes
-.PHONY: test-major test-other-major test-differential shard shards affected test-all suites history stories bench ceilings simulate soak mutations reference
+.PHONY: test-debian-python test-major test-other-major test-differential shard shards affected test-all suites history stories bench ceilings simulate soak mutations reference

@@ -1,10 +1,10 @@
 """The released commits, built from this clone's history, to write data that the working tree must open."""
 
 import subprocess
+import sys
 import sysconfig
 import tempfile
 import tomllib
-import venv
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[1]
@@ -36,15 +36,23 @@ def released_tree(commit):
     return tree
 
 
+def _libraries_for_debians_python():
+    if sys.base_prefix == "/usr":
+        return sysconfig.get_path("purelib")
+    lock = REPOSITORY / ".cache/debian-venv.lock"
+    subprocess.run(["flock", lock, "make", "-s", "debian-venv"], cwd=REPOSITORY, check=True, stdout=subprocess.DEVNULL)
+    return next(REPOSITORY.glob(".cache/debian-venv/lib/*/site-packages"))
+
+
 def released_python(commit):
-    """An interpreter that imports the commit's code, with the commit's programs beside it, and this environment's libraries."""
+    """Debian's Python, which the commit was made for, with the commit's code and programs and today's libraries."""
     tree = released_tree(commit)
     python, built = tree / ".venv" / "bin" / "python", tree / "built"
     if not built.exists():
-        venv.create(tree / ".venv", symlinks=True)
+        subprocess.run(["/usr/bin/python3", "-m", "venv", "--without-pip", tree / ".venv"], check=True)
         # A directory named in a .pth file has its own .pth files ignored, so the working tree is not imported.
         packages = next((tree / ".venv").glob("lib/*/site-packages"))
-        (packages / "release.pth").write_text(f"{tree}\n{sysconfig.get_path('purelib')}\n")
+        (packages / "release.pth").write_text(f"{tree}\n{_libraries_for_debians_python()}\n")
         for name, entry in tomllib.loads((tree / "pyproject.toml").read_text())["project"]["scripts"].items():
             module, function = entry.split(":")
             script = python.with_name(name)

@@ -1,4 +1,5 @@
-# The quick checks. The rest needs root, namespaces and most of an hour: see .ci/run.
+# The quick checks, with the oldest Python and compiler that a server can have.
+# The rest needs root, namespaces and most of an hour: see .ci/run.
 name: check
 "on":
   push:
@@ -19,6 +20,9 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the tests read the released commits
+      - uses: actions/setup-node@v4
+        with:
+          node-version-file: tools/javascript/package.json
       - run: tools/install-packages venv build test
       - name: Run make check as a user without privileges
         run: |

@@ -1,6 +1,6 @@
 """System calls that a portable build of Python leaves out.
 
-conda and uv compile Python against an old C library, so its ``os`` module has no pidfds, and no flags for ``preadv`` and
+conda compiles Python against an old C library, so its ``os`` module has no pidfds, and no flags for ``preadv`` and
 ``pwritev``. The C library that such a build runs on has these calls. Every function here raises OSError as ``os`` does.
 """
 

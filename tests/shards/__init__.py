@@ -212,10 +212,11 @@ SHARDS = {
     "manual": Shard(
         "admin/ local/ compat/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
         " tools/ tests/integration/operator/ tests/manual/ tests/benchmarks/ tests/public_surface.txt tests/unit/test_"
-        " tests/flaky/ tests/container/ Dockerfile .dockerignore compose.yaml",
+        " tests/flaky/ tests/container/ Dockerfile .dockerignore compose.yaml .python-version",
         [
             *_split("operator", "admin lab"),
             _slow_units("release", "test_*.py"),
+            Part("debian-python", f"{_MAKE} test-debian-python"),
             Part("container", "python -m tests.container pytest -q tests/container"),
             *(Part(f"flaky-{number}", f"{_MAKE} flaky ROUND={number}") for number in flaky.ROUNDS),
         ],
@@ -352,6 +353,6 @@ _IN_GATE = (
     " browser-quick safekeeper-quick compute-quick endpoints-quick sessions-quick api-quick published-clients-quick"
     " operator-quick follow-quick major-upgrade-quick prefetch rows backup pageserver"
     " safekeeper-units pageserver-units proxy-units control-plane-units release-units ansible-units recovery partitions"
-    " suites-15 quick-16 quick-18 cassert-quick story-three-servers story-from-0.6.0 story-recover story-sessions"
+    " debian-python suites-15 quick-16 quick-18 cassert-quick story-three-servers story-from-0.6.0 story-recover story-sessions"
 )
 GATE = [MAKE_TEST, *(PARTS[name] for name in _IN_GATE.split())]

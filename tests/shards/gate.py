@@ -35,7 +35,7 @@ _GRACE_S = 2
 _VARIABLES = ("NEON_", "PYTEST_", "MOLECULE_", "CLUSTER_SEQUENCE", "MAKEFLAGS", "PYTHONHASHSEED")
 _OPTIONS = {"KEEP", "KILLS", "OTHER_RELEASE", "REPEATS", "ROUND", "SCRIPT", "SECONDS", "SEED", "SHARD", "STEPS"}
 #: The parts install everything else that they need.
-_PROGRAMS = ("micromamba", "go")
+_PROGRAMS = ("micromamba", "go", "java")
 
 
 class Refusal(Exception):

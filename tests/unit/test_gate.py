@@ -110,7 +110,8 @@ def test_a_tree_that_differs_from_its_commit_is_refused(clone, name, capsys):
 
 
 def test_a_missing_program_stops_the_gate_before_a_part_can_fail_for_it(monkeypatch, tmp_path):
-    (tmp_path / "go").symlink_to("/bin/true")
+    for name in ("go", "java"):
+        (tmp_path / name).symlink_to("/bin/true")
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(Refusal, match="some parts need micromamba: install"):
         gate.require_programs()
