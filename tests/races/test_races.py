@@ -19,6 +19,9 @@ REPOSITORY = Path(__file__).parents[2]
 STEPS = 450
 _TOUCH = "__atomic_fetch_add(&lane->loop->touched, 1, __ATOMIC_RELAXED)"
 _LIST = "pthread_mutex_lock(&copier->lock);\n\tsession->next = copier->added;"
+_WAIT = "pthread_cond_wait(&job.has_ended, &lock);"
+# A loop that did not wait at all would free the job, and the process would often crash before the sanitizer reports.
+_SPIN = "{ pthread_mutex_unlock(&lock); while (*(volatile int *) &job.ended < parts); pthread_mutex_lock(&lock); }"
 #: The load, the file, a text that occurs once in it, and what stands there instead.
 RACES = {
     "ingest without the lock": ("load", "memory_index.c", "rwlock_wrlock(&index->lock)", "rwlock_rdlock(&index->lock)"),
@@ -26,7 +29,7 @@ RACES = {
     "a cache entry is freed without order": ("load", "cache.c", "1, __ATOMIC_ACQ_REL)", "1, __ATOMIC_RELAXED)"),
     "the parts of a batch overlap": ("load", "pagestream.c", "batch->reads + first", "batch->reads"),
     "syncing lanes list themselves without order": ("appends", "loop.c", _TOUCH, "lane->loop->touched++"),
-    "the loop goes on before the syncs end": ("appends", "pool.c", "while (job.ended < parts)", "while (job.ended < 1)"),
+    "the loop waits for the syncs without the lock": ("appends", "pool.c", _WAIT, _SPIN),
     "a session is added outside the lock": ("sessions", "relay.c", _LIST, "\n".join(reversed(_LIST.split("\n")))),
 }
 
