@@ -34,8 +34,9 @@ url = "postgresql:///shop"
 def wagtail(run, directory):
     run("-m", "wagtail.bin.wagtail", "start", "cms", ".")
     database = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "shop"}}
-    (directory / "cms/settings/local.py").write_text(f"DATABASES = {database}")
-    run("manage.py", "migrate", "wagtailcore", "0040")
+    applications = "from .base import INSTALLED_APPS; INSTALLED_APPS += ['django.contrib.postgres']"
+    (directory / "cms/settings/local.py").write_text(f"{applications}\nDATABASES = {database}")
+    run("manage.py", "migrate", "wagtailcore", "0070")
     yield
     for command in ("migrate", "update_index"):
         run("manage.py", command)

@@ -1,7 +1,7 @@
 """Install the clients in build/clients, and run a module without a network: ``python -m tests.clients pytest tests/clients``.
 
 In the namespace every name of the zone resolves to 127.0.0.1 and the proxy may take port 443, so the clients need no setting
-that they would not need with a cluster. Needs root, Node.js 20.19 or later, and micromamba.
+that they would not need with a cluster. Needs root, Node.js, and micromamba.
 """
 
 import json
@@ -18,10 +18,10 @@ from neon_services.local.control_plane import ZONE
 from tests.clients import INSTALLED
 
 _NPM = {
-    "cli": {"dependencies": {"neon": "6.2.3", "neonctl": "2.22.0", "@neondatabase/api-client": "2.7.3"}},
+    "cli": {"dependencies": {"neon": "9.25.0", "neonctl": "2.22.0", "@neondatabase/api-client": "2.7.3"}},
     # its error reporter names a fork of this package that is not in the registry
     "mcp": {"dependencies": {"@neondatabase/mcp-server-neon": "0.6.5"}, "overrides": {"@fastify/otel": "^0.8.0"}},
-    "oidc": {"dependencies": {"oidc-provider": "9.16.1"}},
+    "oidc": {"dependencies": {"oidc-provider": "9.17.0"}},
     "orms": {
         "dependencies": dict.fromkeys(("prisma", "@prisma/client", "@prisma/adapter-pg"), "7.10.1")
         | {"drizzle-orm": "0.45.4", "drizzle-kit": "0.31.11", "@neondatabase/serverless": "1.2.2", "pg": "^8", "tsx": "^4"}
@@ -31,7 +31,7 @@ CONDA = ["micromamba", "create", "-qy", "--prefix", "./env", "--override-channel
 PIP = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--target", "."]
 COMMANDS = {
     **dict.fromkeys(_NPM, ("npm", "install", "--loglevel=error", "--no-audit", "--no-fund", "--ignore-scripts")),
-    "python": (*PIP, "neon-api==0.3.0", "django==5.2.*", "dj-database-url==3.1.2"),
+    "python": (*PIP, "neon-api==0.3.0", "django==6.1.*", "dj-database-url==3.2.0"),
     "tofu": (*CONDA, "opentofu=1.11"),
 }
 _INSIDE = "--inside"
@@ -40,7 +40,7 @@ _ADDRESS, _NO_SUCH_NAME = b"\0\1", 3
 
 def install(commands: dict[str, tuple[str, ...]]) -> None:
     for name, command in commands.items():
-        directory, wanted = INSTALLED / name, json.dumps([command[1:], _NPM.get(name)])
+        directory, wanted = INSTALLED / name, json.dumps([sys.version_info[:2], command[1:], _NPM.get(name)])
         if (directory / ".installed").exists() and (directory / ".installed").read_text() == wanted:
             continue
         print(f"installing {name}", flush=True)

@@ -29,8 +29,6 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
 EXAMPLES = 10
-#: The CLI expects this class to be global, as it is from Node.js 20 on. Debian 12 has Node.js 18.
-_FILE_CLASS = "data:text/javascript,import { File } from 'node:buffer'; Object.assign(globalThis, { File })"
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +40,7 @@ class Client:
     """A command line tool with the settings that ``make local`` prints."""
 
     def __init__(self, whole: Whole, program: Path, home: Path) -> None:
-        self._command = ["node", f"--import={_FILE_CLASS}", str(program), "--no-analytics"]
+        self._command = ["node", str(program), "--no-analytics"]
         self._environment = {
             "PATH": os.environ["PATH"],
             "HOME": str(home),

@@ -17,7 +17,7 @@ from tests.releases import released_tree
 _STORE = REPOSITORY / ".cache/containers"
 _RUN = f"/run/neon-containers-{zlib.crc32(bytes(REPOSITORY)):x}"  # it must be short, and empty after a reboot
 _CLIENTS = {name: clients.COMMANDS[name] for name in ("cli", "orms")} | {
-    "containers": (*clients.PIP, "testcontainers==4.13.*", "podman-compose==1.5.*")
+    "containers": (*clients.PIP, "testcontainers==4.16.*", "podman-compose==1.6.*")
 }
 
 

@@ -72,7 +72,7 @@ def install(place, local, monkeypatch):
 
 
 def test_a_wheel_serves_every_driver(place, install, local, tmp_path):
-    install(*place.glob("*.whl"), "asyncpg==0.30.0")
+    install(*place.glob("*.whl"), "asyncpg==0.32.0")
     bare = subprocess.run(local.argv, env=os.environ | {"PATH": "/nonexistent"}, text=True, capture_output=True, check=False)
     assert bare.returncode == 2 and bare.stderr.endswith("sudo apt-get install gcc make\n")
 
@@ -81,7 +81,7 @@ def test_a_wheel_serves_every_driver(place, install, local, tmp_path):
     execute(for_psql, "create table t as select 42 as answer")
     uri = re.search(r"DATABASE_URL='(.*)'", local.text)[1]
     assert run("psql", uri, "-Atc", "table t") == run(place / "venv/bin/python", "-c", ASYNCPG, uri) == "42"
-    run("npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", tmp_path, *PACKAGES, "pg@8.16.3", "postgres@3.4.7")
+    run("npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", tmp_path, *PACKAGES, "pg@8.23.1", "postgres@4.4.0")
     variable, settings = re.search(r"(NODE_EXTRA_CA_CERTS=\S+) and:\n  (neonConfig.*)", local.text).groups()
     script = Path(__file__).with_name("drivers.mjs").read_text().replace("// PRINTED SETTINGS", settings)
     (tmp_path / "drivers.mjs").write_text(script)

@@ -28,9 +28,9 @@ _PSQL = """{ echo "$SETUP; prepare p as $STEP;"; sed -u "s/.*/execute p('&');/";
 def _install(place):
     shutil.copy(_HERE / "with_pgx.go", place)
     script = f"""
-        {sys.executable} -m pip install -q --target . asyncpg==0.30.0
-        npm install --silent --no-audit --no-fund --prefix . pg@8.16.3
-        go mod init drivers; go get github.com/jackc/pgx/v5@v5.8.0; go build -o with_pgx with_pgx.go
+        {sys.executable} -m pip install -q --target . asyncpg==0.32.0
+        npm install --silent --no-audit --no-fund --prefix . pg@8.23.1
+        go mod init drivers; go get github.com/jackc/pgx/v5@v5.14.1; go build -o with_pgx with_pgx.go
     """
     subprocess.run(["sh", "-ec", script], cwd=place, check=True)
 

@@ -61,10 +61,10 @@ class Clientele:
     def __init__(self, cluster: Cluster, uri: str, address: str, authority: Path) -> None:
         place, parts = cluster.home / "drivers", urlsplit(uri)
         if not place.exists():
-            packages = ("asyncpg==0.30.0", "SQLAlchemy==2.0.43")
+            packages = ("asyncpg==0.32.0", "SQLAlchemy==2.1.11")
             subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--target", place, *packages], check=True)
             subprocess.run(
-                ["npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", place, "pg@8.16.3"], check=True
+                ["npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", place, "pg@8.23.1"], check=True
             )
         self.cluster, self._hosts = cluster, place / "hosts"
         self._hosts.write_text(f"{address} {parts.hostname}\n")
