@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-import sysconfig
 import tempfile
 import tomllib
 from pathlib import Path
@@ -19,6 +18,7 @@ RELEASES = {
 }
 #: Those whose Python names stay. Newer names are internal (docs/operate/upgrade.md).
 WITH_PUBLIC_NAMES = [RELEASES[version] for version in ("0.1.0", "0.2.0", "0.3.0")]
+_PRINT_LIBRARIES = "import sysconfig; print(sysconfig.get_path('purelib'))"
 
 
 def released_tree(commit):
@@ -36,23 +36,26 @@ def released_tree(commit):
     return tree
 
 
-def _libraries_for_debians_python():
+def debians_python():
+    """Debian's Python with today's libraries. The releases were made for it, and some fail on another."""
     if sys.base_prefix == "/usr":
-        return sysconfig.get_path("purelib")
-    lock = REPOSITORY / ".cache/debian-venv.lock"
-    subprocess.run(["flock", lock, "make", "-s", "debian-venv"], cwd=REPOSITORY, check=True, stdout=subprocess.DEVNULL)
-    return next(REPOSITORY.glob(".cache/debian-venv/lib/*/site-packages"))
+        return Path(sys.executable)
+    (REPOSITORY / ".cache").mkdir(exist_ok=True)
+    make = ["flock", ".cache/debian-venv.lock", "make", "-s", "debian-venv"]
+    subprocess.run(make, cwd=REPOSITORY, check=True, stdout=subprocess.DEVNULL)
+    return REPOSITORY / ".cache/debian-venv/bin/python"
 
 
 def released_python(commit):
-    """Debian's Python, which the commit was made for, with the commit's code and programs and today's libraries."""
+    """Debian's Python with the commit's code and today's libraries, and with the commit's programs beside it."""
     tree = released_tree(commit)
     python, built = tree / ".venv" / "bin" / "python", tree / "built"
     if not built.exists():
         subprocess.run(["/usr/bin/python3", "-m", "venv", "--without-pip", tree / ".venv"], check=True)
         # A directory named in a .pth file has its own .pth files ignored, so the working tree is not imported.
         packages = next((tree / ".venv").glob("lib/*/site-packages"))
-        (packages / "release.pth").write_text(f"{tree}\n{_libraries_for_debians_python()}\n")
+        libraries = subprocess.check_output([debians_python(), "-c", _PRINT_LIBRARIES], text=True)
+        (packages / "release.pth").write_text(f"{tree}\n{libraries}")
         for name, entry in tomllib.loads((tree / "pyproject.toml").read_text())["project"]["scripts"].items():
             module, function = entry.split(":")
             script = python.with_name(name)

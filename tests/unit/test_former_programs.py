@@ -294,11 +294,11 @@ def values_of(wanted):
 
 def under(release, *arguments):
     """What this script prints with the code of a release, or of the working tree."""
-    from tests.releases import RELEASES, REPOSITORY, released_tree
+    from tests.releases import RELEASES, REPOSITORY, debians_python, released_tree
 
     tree = released_tree(RELEASES[release]) if release else REPOSITORY
     variables = os.environ | {"PYTHONPATH": str(tree)}
-    source, seen = json.loads(subprocess.check_output([sys.executable, "-P", __file__, *arguments], cwd=tree, env=variables))
+    source, seen = json.loads(subprocess.check_output([debians_python(), "-P", __file__, *arguments], cwd=tree, env=variables))
     assert Path(source).parents[1] == tree
     return seen
 

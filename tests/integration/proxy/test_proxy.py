@@ -39,7 +39,9 @@ SSL_REQUEST = struct.pack("!ii", 8, pgwire.SSL_REQUEST)
 
 @pytest.fixture(scope="module")
 def front() -> Iterator[Front]:
-    with running_front("--handshake-timeout", f"{HANDSHAKE_TIMEOUT_S}s", "--wake-timeout", "4s") as front:
+    # One test breaks off all along a ClientHello. With a post-quantum key share, that takes more connections than the default.
+    rate = ("--client-rps-limit", "10000@1s")
+    with running_front("--handshake-timeout", f"{HANDSHAKE_TIMEOUT_S}s", "--wake-timeout", "4s", *rate) as front:
         yield front
 
 

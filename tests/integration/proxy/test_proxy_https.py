@@ -94,7 +94,7 @@ async def test_errors_have_all_that_postgres_says(sql: Sql) -> None:
         b'{"query": "select $1", "params": 1}',
         b'{"query": "\\u0000"}',
         b'{"query": "\\ud800"}',
-        b'{"query": "select $1", "params": [' + 900 * b"[" + 900 * b"]" + b"]}",
+        b'{"query": "select $1", "params": [' + 1100 * b"[" + 1100 * b"]" + b"]}",  # deeper than any Python recurses
     ):
         assert "invalid body" in (await sql(body, status=400))["message"]
     for connection in (

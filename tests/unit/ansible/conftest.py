@@ -1,5 +1,6 @@
 """Imports modules and plugins the way Ansible does: by file, with module_utils below ``ansible.module_utils``."""
 
+import base64
 import importlib.util
 import sys
 from collections.abc import Callable
@@ -39,3 +40,8 @@ def load() -> Callable[[str], ModuleType]:
 def problems(load: Callable[[str], ModuleType]) -> Callable[..., list[str]]:
     """What is wrong with an inventory: a function of its groups and host variables."""
     return load("filter_plugins/neon_inventory.py").problems
+
+
+def encoded(secret):
+    """What the filter b64encode makes of it. ansible-core 2.22 and later hide a vault's values in all output."""
+    return base64.b64encode(secret.encode()).decode()

@@ -12,7 +12,7 @@ from ansible.module_utils.common.arg_spec import ArgumentSpecValidator
 
 from tests.manual import commands, documented
 from tests.support.terminal import converse
-from tests.unit.ansible.conftest import ROOT
+from tests.unit.ansible.conftest import ROOT, encoded
 
 MODULES = sorted(path.stem for path in ROOT.glob("library/*.py"))
 KEYS = {"AWS_ACCESS_KEY_ID": "access", "AWS_SECRET_ACCESS_KEY": "a secret {{ with braces"}
@@ -71,9 +71,9 @@ def test_init_writes_the_shipped_example_once(shell, tmp_path):
     files = {path: path.read_text() for path in tmp_path.rglob("*") if path.is_file()}
     encrypted = {path.name for path, text in files.items() if text.startswith("$ANSIBLE_VAULT;")}
     assert encrypted == {"vault.yml", "ca-private.key"}
-    asked = "[remote_storage_secret_key, groups | neon_misspelled(hostvars), groups | neon_problems(hostvars)]"
+    asked = "[remote_storage_secret_key | b64encode, groups | neon_misspelled(hostvars), groups | neon_problems(hostvars)]"
     debug = f"ansible localhost -i {tmp_path}/inventory --vault-password-file $PASSWORD -m debug -a 'msg={{{{ {asked} }}}}'"
-    assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [KEYS["AWS_SECRET_ACCESS_KEY"], [], []]
+    assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [encoded(KEYS["AWS_SECRET_ACCESS_KEY"]), [], []]
     assert "is not empty" in shell(init, tmp_path, status=2, **KEYS)
     assert files == {path: path.read_text() for path in tmp_path.rglob("*") if path.is_file()}
 
@@ -130,12 +130,12 @@ def test_init_writes_a_production_inventory(shell, tmp_path, options, answers):
     asked = (
         "[groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars) + groups | neon_warnings(hostvars),"
         " groups.monitoring | length, neon_projects[0].branches[0].endpoint, proxy_floating_address,"
-        " backup_target, backup_s3_secret_key]"
+        " backup_target, backup_s3_secret_key | b64encode]"
     )
     debug = (
         f"ansible db-1.example.org -i {tmp_path}/inventory --vault-password-file $PASSWORD -m debug -a 'msg={{{{ {asked} }}}}'"
     )
-    endpoint, key = {"keep_sessions": True, "standby": True, "suspend_after_s": -1}, KEYS["AWS_SECRET_ACCESS_KEY"]
+    endpoint, key = {"keep_sessions": True, "standby": True, "suspend_after_s": -1}, encoded(KEYS["AWS_SECRET_ACCESS_KEY"])
     assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [[], 3, endpoint, "192.0.2.10", "s3://copies/neon", key]
 
 
@@ -206,12 +206,13 @@ def test_init_offers_acme_and_keeps_the_credentials_in_the_vault(shell, tmp_path
     assert "with braces" not in said + "".join(path.read_text() for path in tmp_path.rglob("*") if path.is_file())
     asked = (
         "[groups | neon_misspelled(hostvars) + groups | neon_acme_problems(hostvars), endpoint_certificate_acme_provider,"
-        " endpoint_certificate_acme_email, endpoint_certificate_acme_environment]"
+        ' endpoint_certificate_acme_email, endpoint_certificate_acme_environment | dictsort | flatten | map("b64encode")]'
     )
     debug = (
         f"ansible db-1.example.org -i {tmp_path}/inventory --vault-password-file $PASSWORD -m debug -a 'msg={{{{ {asked} }}}}'"
     )
-    assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [[], "httpreq", email, credentials]
+    environment = [encoded(text) for pair in sorted(credentials.items()) for text in pair]
+    assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [[], "httpreq", email, environment]
 
 
 @pytest.mark.long

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from tests.manual import documented
-from tests.unit.ansible.conftest import ROOT
+from tests.unit.ansible.conftest import ROOT, encoded
 
 KEY = "1" * 64
 
@@ -33,5 +33,5 @@ def run(command, mine):
 
 @pytest.mark.long
 def test_the_example_finds_its_secrets_and_has_no_problems(mine):
-    asked = "[remote_storage_secret_key, groups | neon_misspelled(hostvars), groups | neon_problems(hostvars)]"
-    assert run(f"ansible localhost -i inventory/mine -m debug -a 'msg={{{{ {asked} }}}}'", mine) == [KEY, [], []]
+    asked = "[remote_storage_secret_key | b64encode, groups | neon_misspelled(hostvars), groups | neon_problems(hostvars)]"
+    assert run(f"ansible localhost -i inventory/mine -m debug -a 'msg={{{{ {asked} }}}}'", mine) == [encoded(KEY), [], []]
