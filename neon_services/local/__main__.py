@@ -23,6 +23,7 @@ from neon_services.ground.process import PidFile, adopt_orphans
 from neon_services.local import extensions as local_extensions
 from neon_services.local import postgres_env, services
 from neon_services.local.default_project import FREE_MB_MIN
+from neon_services.local.directory import path_for_sockets, prepare_directory
 from neon_services.local.libraries import compile_libraries
 from neon_services.local.local_cluster import LocalCluster
 from neon_services.local.processes import (
@@ -31,17 +32,14 @@ from neon_services.local.processes import (
     IN_CLONE,
     LIBRARIES,
     REPOSITORY,
-    SCRIPTS,
     USER,
     ServiceFailed,
     end_leftovers,
-    give_to_services,
     kill_descendants,
 )
 from neon_services.protocols.extensions import check_names
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_SOCKET_PATH_MAX = 107
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -112,28 +110,6 @@ def build_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def prepare_directory(data: Path) -> None:
-    """Create the directory; raise ConfigError when the services could not work with it, or with this clone."""
-    if not (SCRIPTS / "compute_ctl").exists():
-        raise ConfigError(f"{SCRIPTS} has no services: install the package into a virtual environment (in a clone: make local)")
-    if len(f"{data}/compute_agent/{'x' * 40}/.s.PGSQL.65535") > _SOCKET_PATH_MAX:
-        raise ConfigError(f"{data} is too long a path for Postgres's socket: choose a shorter one with --data")
-    if not data.exists():
-        data.parent.mkdir(parents=True, exist_ok=True)
-        data.mkdir(mode=0o700)
-        give_to_services(data)
-    for path, mode in ((REPOSITORY, "-x"), (Path(sys.executable), "-x"), (LIBRARIES, "-x"), (data, "-w")):
-        if subprocess.run(["test", mode, path], cwd="/", **AS_USER).returncode != 0:
-            who = f"the user {USER}, as whom root runs the services," if AS_USER else "you"
-            repair = {
-                data: "choose another directory with --data",
-                Path(
-                    sys.executable
-                ): f"it is {path.resolve()}, so make the virtual environment with /usr/bin/python3, below /srv",
-            }.get(path, "install elsewhere, for example below /srv")
-            raise ConfigError(f"{who} may not {'write to' if mode == '-w' else 'enter'} {path}: {repair}")
-
-
 def drop_old_caches(data: Path) -> None:
     """A killed compute leaves its cache behind. Its next start would delete that, but needs room for WAL first."""
     if shutil.disk_usage(data).free >> 20 < FREE_MB_MIN:
@@ -197,7 +173,9 @@ def run(
         cluster.control.process.argv += [f"--extensions={','.join(enabled)}"] if enabled else []
         if oidc_config is not None:
             cluster.enable_sign_in(oidc_config)
-        serve(cluster, began)
+        with path_for_sockets(data) as short:
+            cluster.control.agent.argv += [f"--workdir={short / 'compute_agent'}"]
+            serve(cluster, began)
     finally:
         for number in _STOP_SIGNALS:
             signal.signal(number, signal.SIG_IGN)

@@ -2,8 +2,10 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -59,6 +61,34 @@ def test_data_and_address_outlive_every_way_to_stop(local: Local) -> None:
     assert execute(first, "select how from t") == [("Ctrl-C",), ("a power cut",), ("Ctrl-C twice",)]
     local.signal(signal.SIGTERM)
     assert local.wait() == 0, local.text
+
+
+@pytest.mark.long
+def test_the_directory_may_have_a_longer_path_than_a_socket(local):
+    with closing(Local(local.data.parent / ("a long hôme " * 10) / "data")) as deep:
+        deep.data.parent.mkdir()
+        execute(deep.start(), "create table t as select 1 as n")
+        kill([deep.popen.pid, *find_marked(deep.data)])
+        deep.popen.wait()
+        assert execute(deep.start(), "table t") == [(1,)]
+        agent = (deep.data / "compute_agent/compute_agent.pid").read_text().strip()
+        link = re.search(r"--workdir=([^\0]+)", Path(f"/proc/{agent}/cmdline").read_text())[1]
+        deep.signal(signal.SIGINT)
+        assert deep.wait() == 0, deep.text
+        assert not Path(link).parents[1].exists() and list(deep.data.glob("compute_agent/*.log"))
+
+
+def test_a_python_that_the_services_cannot_reach_is_named(local):
+    private, environment = local.data.with_name("private"), local.data.with_name("venv")
+    private.mkdir(mode=0o700)
+    real = Path(sys.executable).resolve()
+    (private / real.name).symlink_to(real)
+    subprocess.run([private / real.name, "-m", "venv", "--without-pip", environment], check=True)
+    (environment / "bin/compute_ctl").touch()
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join([str(REPOSITORY), *sys.path])}
+    refused = subprocess.run([environment / "bin/python", *local.argv[1:]], env=variables, capture_output=True, text=True)
+    assert refused.returncode == 2 and f"a link to {private}/" in refused.stderr and f"with {real}\n" in refused.stderr
+    assert not local.data.exists()
 
 
 @pytest.mark.long
