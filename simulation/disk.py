@@ -55,9 +55,9 @@ class _Job(Future[None]):
 class _NewFile(io.RawIOBase):
     """What ``SimulatedDisk.create`` buffers writes for."""
 
-    def __init__(self, disk: "SimulatedDisk", path: Path) -> None:
+    def __init__(self, disk: "SimulatedDisk", descriptor: int) -> None:
         self._disk = disk
-        self._descriptor = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        self._descriptor = descriptor
         self._written = 0
 
     def writable(self) -> bool:
@@ -226,7 +226,8 @@ class SimulatedDisk(Disk):
     # -- names
 
     def create(self, path: Path) -> BinaryIO:
-        return cast(BinaryIO, io.BufferedWriter(_NewFile(self, path), 1 << 20))
+        descriptor = self.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        return cast(BinaryIO, io.BufferedWriter(_NewFile(self, descriptor), 1 << 20))
 
     def spool(self, directory: Path) -> BinaryIO:
         return io.BytesIO()

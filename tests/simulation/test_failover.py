@@ -68,7 +68,8 @@ def test_a_host_that_is_cut_off_with_the_only_control_plane_does_not_take_the_ad
 def test_release_0_4_0_fails(tmp_path, seed):
     """Its nodes get the witness, which its control planes do not ask. It has no floating address."""
     shutil.copytree(released_tree(RELEASES["0.4.0"]) / "neon_services", tmp_path / "neon_services")
-    shutil.copy(REPOSITORY / "neon_services/protocols/links.py", tmp_path / "neon_services/protocols")
+    for module in ("neon_services/protocols/links.py", "neon_services/ground/linux.py"):  # the simulation imports them
+        shutil.copy(REPOSITORY / module, tmp_path / module)
     shutil.copytree(REPOSITORY / "simulation", tmp_path / "simulation")
     (tmp_path / "simulation/failover/address.py").write_text(WITHOUT_ADDRESS)
     argv = [sys.executable, "-m", "simulation.failover", str(seed)]
