@@ -3518,7 +3518,7 @@ components:
       type: object
       properties:
         name: {description: Of the new project., type: string}
-        source: {$ref: '#/components/schemas/Login'}
+        source: {$ref: '#/components/schemas/NewLogin'}
         method:
           enum: [logical, physical]
           default: physical
@@ -3528,9 +3528,12 @@ components:
         exclude:
           $ref: '#/components/schemas/Exclusions'
           default: {}
+        accept:
+          $ref: '#/components/schemas/Consent'
+          default: {}
       required: [name, source]
       additionalProperties: false
-    Login:
+    NewLogin:
       type: object
       properties:
         host: {description: 'A name or an address, or several separated by commas, as in libpq.', type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
@@ -3545,8 +3548,11 @@ components:
         dbname: {description: 'The database to log in to, and for logical replication the one to copy.', type: string, maxLength: 1000,
           pattern: '\A[^\x00\n]*\Z', default: ''}
         sslmode:
-          enum: [allow, disable, prefer, require, verify-ca, verify-full]
-          default: prefer
+          description: Defaults to require, and on loopback to prefer.
+          anyOf:
+          - enum: [allow, disable, prefer, require, verify-ca, verify-full]
+          - {type: 'null'}
+          default: null
         sslrootcert: {description: 'PEM certificates to trust, or the word system.', type: string, maxLength: 524288, default: ''}
       required: [host]
     Exclusions:
@@ -3566,6 +3572,21 @@ components:
           items: {type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
           default: []
         of_provider: {description: Also what belongs to a known managed service., type: boolean, default: true}
+      additionalProperties: false
+    Consent:
+      type: object
+      properties:
+        allow_login:
+          description: Roles that keep their passwords whatever pg_hba.conf says.
+          type: array
+          items: {type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
+          default: []
+        discard_unlogged:
+          description: Unlogged tables whose rows may stay behind, each as DATABASE.SCHEMA.TABLE. * stands for any text.
+          type: array
+          items: {type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
+          default: []
+        rebuild_indexes: {description: Rebuild the indexes whose collation has another version here., type: boolean, default: false}
       additionalProperties: false
     FollowingProject:
       type: object
@@ -3623,6 +3644,12 @@ components:
           description: The fields that change, such as host. Without any, it tries again.
           type: object
           default: {}
+        accept:
+          description: Adds to what was accepted before.
+          anyOf:
+          - {$ref: '#/components/schemas/Consent'}
+          - {type: 'null'}
+          default: null
       additionalProperties: false
     Verify:
       type: object

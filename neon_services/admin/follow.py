@@ -43,10 +43,10 @@ def follow(cluster: Cluster, body: dict[str, Any]) -> Result:
     return Result([row], f"The branch main follows {status['host']}. Branch it, or move in with `neon-admin cutover {name}`.")
 
 
-def source(cluster: Cluster, name: str, changes: dict[str, Any], *, retry: bool) -> Result:
+def source(cluster: Cluster, name: str, changes: dict[str, Any], accept: dict[str, Any], *, retry: bool) -> Result:
     path = _path(cluster, name)
-    if changes or retry:
-        cluster.control("PATCH", path, {"source": changes}, timeout_s=300)
+    if changes or accept or retry:
+        cluster.control("PATCH", path, {"source": changes} | ({"accept": accept} if accept else {}), timeout_s=300)
         return Result(message=f"The follower connects again: `neon-admin source {name}` shows how it fares.")
     status = cluster.control("GET", path)["follow"]
     if status["state"] in ("waiting", "stopped"):

@@ -273,9 +273,21 @@ def _add_source_options(parser: argparse.ArgumentParser, *, is_new: bool) -> Non
     parser.add_argument(
         "--dbname", help="database to log in to, and to connect to afterwards; logical replication copies no other"
     )
-    parser.add_argument("--sslmode", help=f"libpq's sslmode{default('prefer')}")
+    parser.add_argument("--sslmode", help=f"libpq's sslmode{default('require, and prefer on loopback')}")
     parser.add_argument("--sslrootcert", metavar="FILE", help="certificate of the source's CA, or the word system")
     parser.add_argument("--password-stdin", action="store_true", help="read the role's password from standard input")
+    text = "keep this role's password although the source's pg_hba.conf does not admit it; repeatable"
+    parser.add_argument("--allow-login", action="append", metavar="ROLE", help=text)
+    text = "leave the rows of this unlogged table behind; * stands for any text; repeatable"
+    parser.add_argument("--discard-unlogged", action="append", metavar="DATABASE.SCHEMA.NAME", help=text)
+    text = "accept other collation versions than the source's, and rebuild the affected indexes at the first start"
+    parser.add_argument("--rebuild-indexes", action="store_true", help=text)
+
+
+def _consent(arguments: argparse.Namespace) -> dict[str, Any]:
+    return {
+        name: value for name in ("allow_login", "discard_unlogged", "rebuild_indexes") if (value := getattr(arguments, name))
+    }
 
 
 def _login(arguments: argparse.Namespace, *, for_follower: bool) -> dict[str, str]:
@@ -307,13 +319,19 @@ def _import_project(cluster: Cluster, arguments: argparse.Namespace) -> Result:
         options = {"method": arguments.follow, "slot": arguments.slot or "", "max_rate_mb": arguments.max_rate or 0}
         if excludes:
             options["exclude"] = names | {"of_provider": not arguments.include_provider}
+        if accept := _consent(arguments):
+            options["accept"] = accept
         return follow.follow(cluster, {"name": arguments.name, "source": login, **options})
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
-    return transfer.import_project(cluster, arguments.name, {name: value for name, value in login.items() if value})
+    return transfer.import_project(
+        cluster, arguments.name, {name: value for name, value in login.items() if value}, _consent(arguments)
+    )
 
 
 def _source(cluster: Cluster, arguments: argparse.Namespace) -> Result:
-    return follow.source(cluster, arguments.tenant, _login(arguments, for_follower=True), retry=arguments.retry)
+    return follow.source(
+        cluster, arguments.tenant, _login(arguments, for_follower=True), _consent(arguments), retry=arguments.retry
+    )
 
 
 def _verify_source(cluster: Cluster, arguments: argparse.Namespace) -> Result:

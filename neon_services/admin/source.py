@@ -4,6 +4,7 @@ The backup comes through libpq, because a control plane's host has no pg_basebac
 """
 
 import asyncio
+import os
 import secrets
 from collections.abc import AsyncGenerator, Iterator, Mapping
 from typing import Any
@@ -11,7 +12,10 @@ from typing import Any
 import msgspec
 
 from neon_services.admin.progress import Progress
+from neon_services.protocols.follow import Survey, default_sslmode
 from neon_services.source.checks import check_base_backup, describe
+from neon_services.source.databases import read_databases
+from neon_services.source.logins import read_logins
 from neon_services.source.replication import BaseBackup
 from neon_services.source.sessions import connect
 
@@ -21,7 +25,8 @@ class Source:
 
     def __init__(self, login: Mapping[str, str]) -> None:
         """``login`` has libpq's connection parameters."""
-        self._login = {"application_name": "neon-admin", **login}
+        sslmode = os.environ.get("PGSSLMODE") or default_sslmode(login.get("host", ""))
+        self._login = {"application_name": "neon-admin", "sslmode": sslmode, **login}
 
     def describe(self) -> dict[str, Any]:
         """For the control plane. Refuses a server that no cluster can import."""
@@ -31,8 +36,11 @@ class Source:
         async with connect(self._login) as session:
             await check_base_backup(session)
             facts = msgspec.structs.asdict(await describe(session, self._login))
+            logins = await read_logins(session)
         async with connect(self._login, "true"):  # a refusal comes before the cluster is touched
-            return {name: facts[name] for name in ("pg_version", "database", "locales", "settings")}
+            unlogged, collations = await read_databases(self._login, with_empty=False)
+        found = msgspec.to_builtins({"logins": logins, "collations": collations, "survey": Survey(unlogged)})
+        return {name: facts[name] for name in ("pg_version", "database", "locales", "settings")} | dict(found)
 
     def base_backup(self, progress: Progress) -> Iterator[bytes]:
         """A tar of the data directory with its WAL, from Postgres 15 or later."""

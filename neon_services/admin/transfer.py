@@ -9,7 +9,7 @@ from typing import IO, BinaryIO
 from neon_services.admin.client import RequestFailed
 from neon_services.admin.cluster import PAGESERVER, Cluster
 from neon_services.admin.data_directory import unpacking
-from neon_services.admin.output import Result
+from neon_services.admin.output import Result, printable
 from neon_services.admin.progress import Progress
 from neon_services.admin.repair import end_lsn, wait_for_commits
 from neon_services.admin.source import Source
@@ -33,12 +33,16 @@ def import_backup(cluster: Cluster, name: str, backup: BinaryIO) -> Result:
     return Result([row], "Add the timeline to its tenant in neon_tenants, and run site.yml.")
 
 
-def import_project(cluster: Cluster, name: str, login: Mapping[str, str]) -> Result:
+def import_project(cluster: Cluster, name: str, login: Mapping[str, str], consent: Mapping[str, object]) -> Result:
     """Copy the running Postgres at ``login`` into a new project."""
     cluster.require_control_plane()
     source, progress = Source(login), Progress()
-    begun = cluster.control("POST", "/control/v1/import/begin", {"name": name} | source.describe(), timeout_s=300)
+    begun = cluster.control(
+        "POST", "/control/v1/import/begin", {"name": name, "consent": consent} | source.describe(), timeout_s=300
+    )
     try:
+        for warning in begun.get("warnings", ()):
+            progress.step(f"warning: {printable(warning)}")
         pageserver = cluster.node(PAGESERVER, begun["pageserver"])
         path = f"/v1/tenant/{begun['tenant_id']}/timeline/{begun['timeline_id']}/import_basebackup"
         cluster.client.send(Scope.PAGESERVER_API, "PUT", pageserver.http, path, source.base_backup(progress), timeout_s=None)

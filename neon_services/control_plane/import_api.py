@@ -15,11 +15,11 @@ from aiohttp import web
 
 from neon_services.control_plane.api.catalog import add_database, add_role
 from neon_services.control_plane.api.follow.follow import CutoverBody, FollowBody, FollowWork, SourceChange
-from neon_services.control_plane.api.imports import add_imported_project, check_computes, free_owner_name
+from neon_services.control_plane.api.imports import add_imported_project, check_computes, check_source, free_owner_name
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.attachments import Attachments, pageserver_url
 from neon_services.control_plane.nodes.client import NodeError
-from neon_services.control_plane.state.catalogs import SYSTEM_DATABASES
+from neon_services.control_plane.state.catalogs import SYSTEM_DATABASES, catalog_of
 from neon_services.control_plane.state.drafts import make_draft
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Branch, Missing, Project, Refused, State
@@ -30,19 +30,24 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, json_response, read_json_object
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.protocols.catalogs import StoredCatalog
-from neon_services.protocols.follow import Verify
+from neon_services.protocols.follow import Collation, Consent, Login, Logins, Order, Survey, Verify
 
 _FILLING_GENERATION = 1
 
 
 class Import(msgspec.Struct):
-    """The body of each request. ``begin`` fills in the last three fields."""
+    """The body of each request. ``begin`` fills in the last four fields."""
 
     name: str
     pg_version: int
     database: str  # of the connection string
     locales: list[str] = []
     settings: dict[str, str] = {}
+    logins: Logins | None = None
+    collations: list[Collation] = []
+    survey: Survey = Survey()  # begin adds the mismatches of the collations
+    consent: Consent = Consent()
+    warnings: list[str] = []
     pageserver: int = 0
     tenant_id: str = ""
     timeline_id: str = ""
@@ -78,6 +83,11 @@ class ImportApi:
         services, project_id = self._services, new_id()
         state = await services.log.read()
         await check_computes(services, state, wish.pg_version, wish.locales, wish.settings)
+        if wish.collations:
+            order = Order("collate", Login("none"), "", collations=wish.collations)
+            found = (await services.followers.inspect(state, order, wish.pg_version)).survey or Survey()
+            wish.survey, wish.collations = Survey(wish.survey.unlogged, found.mismatches), []
+        wish.warnings = check_source(wish.logins, wish.survey, wish.consent)
         # By this prefix the next attempt finds the tenant of one that was killed.
         prefix = hashlib.sha256(f"import {wish.name}".encode()).hexdigest()[:16]
         wish.tenant_id, wish.timeline_id = prefix + secrets.token_hex(8), str(TimelineId.generate())
@@ -114,7 +124,9 @@ class ImportApi:
 
         def create(draft: State) -> str:
             branch = _add_project(draft, wish, project_id, endpoint_id)
-            take_over(branch, None)  # the source may go on running its subscriptions and jobs
+            holders = {*(wish.logins.admitted if wish.logins else ()), *wish.consent.allow_login}
+            # The source may go on running its subscriptions and jobs.
+            take_over(branch, catalog_of(branch, catalog.with_passwords_of(holders)).roles)
             password = add_role(branch, owner, services.seal)
             for database in catalog.databases:
                 if database.name == wish.database and database.name not in SYSTEM_DATABASES:
@@ -184,4 +196,4 @@ def _add_project(state: State, wish: Import, project_id: str, endpoint_id: str) 
     if _is_decided(state, wish):
         raise Refused(409, f"a later import of {wish.name!r} has replaced this one")
     ids = project_id, new_id("br-"), endpoint_id
-    return add_imported_project(state, _project(state, wish), ids, wish.timeline_id, wish.settings)
+    return add_imported_project(state, _project(state, wish), ids, wish.timeline_id, wish.settings, wish.survey)

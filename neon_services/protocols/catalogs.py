@@ -35,6 +35,11 @@ class StoredCatalog(msgspec.Struct, frozen=True):
     roles: list[StoredRole]
     databases: list[StoredDatabase]
 
+    def with_passwords_of(self, names: set[str]) -> "StoredCatalog":
+        """Return the catalog in which no other role has a password."""
+        roles = [role if role.name in names else msgspec.structs.replace(role, verifier="") for role in self.roles]
+        return StoredCatalog(roles, self.databases)
+
 
 Action = Literal[
     "create_role",

@@ -9,6 +9,33 @@ from neon_services.ground.validation import about
 INDEXES_MAX = 10_000  #: in one report
 REPORT_BYTES_MAX = 16 << 20  #: as JSON
 CHECK_TIMEOUT_S = 30.0
+#: With this setting, a primary rebuilds the indexes that have a mismatch when it starts. Branches inherit it.
+REBUILD_SETTING = "neon_import.rebuild_indexes"
+# pg_depend omits built-in collations, so the query reads the indexes themselves. 100 is the OID of the default collation,
+# by which jsonb compares its strings.
+IN_USE = r"""
+WITH RECURSIVE part (index, type, coll) AS (
+    SELECT indexrelid, atttypid, attcollation
+    FROM pg_index JOIN pg_attribute ON attrelid = indexrelid AND attnum <= indnkeyatts WHERE indexrelid >= 16384
+  UNION
+    SELECT index, inside.* FROM part JOIN pg_type t ON t.oid = type, LATERAL (
+        SELECT greatest(typbasetype, typelem), 0::oid
+        UNION ALL SELECT atttypid, attcollation FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0 AND NOT attisdropped
+        UNION ALL SELECT rngsubtype, rngcollation FROM pg_range WHERE t.oid IN (rngtypid, rngmultitypid)) inside
+), used (index, coll) AS (
+    SELECT index, CASE WHEN type = 'jsonb'::regtype THEN 100 ELSE coll END FROM part
+  UNION
+    SELECT indexrelid, string_to_table(found[1], ' ')::oid
+    FROM pg_index, regexp_matches(concat(indexprs, indpred), ':inputcollids? (?:\(o )?(\d+(?: \d+)*)', 'g') found
+), versions (coll, name, stored, actual) AS MATERIALIZED (
+    SELECT 100::oid, 'default', datcollversion, pg_database_collation_actual_version(oid)
+    FROM pg_database WHERE datname = current_database() AND datcollversion IS NOT NULL
+  UNION ALL
+    SELECT oid, format('%s.%I', collnamespace::regnamespace, collname), collversion, pg_collation_actual_version(oid)
+    FROM pg_collation
+    WHERE collversion IS NOT NULL AND oid IN (SELECT coll FROM used UNION SELECT attcollation FROM pg_attribute)
+)
+"""
 
 
 class Mismatch(msgspec.Struct):

@@ -8,6 +8,7 @@ With the further word ``resume`` the pageserver first sends what it has of an un
 copy's origin, it omits those bytes; any other origin begins a new copy.
 """
 
+import ipaddress
 import re
 from typing import Annotated, Literal
 
@@ -29,11 +30,22 @@ RELATION_FILE = re.compile(r"(global|base/[0-9]+)/[0-9][^/]*")
 PLAIN_ROLE = "[A-Za-z0-9_][A-Za-z0-9_.@-]*"
 SUBSCRIPTION = "neon_follow"  #: of a logical follower
 SCRATCH_DATABASE = "neon_follow_scratch"  #: in which it tries a restore, for some seconds
-#: Settings that the data need, or that change what queries return.
+#: Settings that the data need, or that change what queries return. So do those of extensions and applications.
 SOURCE_SETTINGS = [
     *("max_prepared_transactions", "max_locks_per_transaction", "track_commit_timestamp"),
     *("timezone", "datestyle", "intervalstyle", "default_text_search_config", "lc_monetary", "lc_numeric", "lc_time"),
+    *("search_path", "default_transaction_isolation", "default_transaction_deferrable", "session_replication_role"),
+    *("standard_conforming_strings", "backslash_quote", "array_nulls", "transform_null_equals", "timezone_abbreviations"),
+    *("bytea_output", "extra_float_digits", "xmlbinary", "xmloption", "client_encoding", "quote_all_identifiers"),
+    *("row_security", "lo_compat_privileges", "createrole_self_grant", "restrict_nonsystem_relation_kind"),
+    *("gin_fuzzy_search_limit", "synchronize_seqscans", "check_function_bodies", "cron.timezone"),
+    *("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"),
 ]
+#: What lets a role without superuser rights read the source's configuration.
+SOURCE_GRANT = (
+    "GRANT SELECT ON pg_hba_file_rules, pg_file_settings TO ROLE; "
+    "GRANT EXECUTE ON FUNCTION pg_hba_file_rules, pg_show_all_file_settings TO ROLE"
+)
 DIFFERENT_MAX = 100  #: tables that a report names
 REPORT_BYTES_MAX = 1 << 20
 TEXT_MAX = 1000
@@ -47,6 +59,23 @@ _Text = Annotated[str, Meta(max_length=TEXT_MAX)]
 _Amount = Annotated[int, Meta(ge=0)]
 
 
+def default_sslmode(hosts: str) -> SslMode:
+    """For an operator who has chosen none. Without TLS, the network could read the password and the data."""
+
+    def is_local(host: str) -> bool:
+        try:
+            return ipaddress.ip_address(host).is_loopback
+        except ValueError:
+            return host == "localhost" or host.startswith("/")
+
+    return "prefer" if all(is_local(host.strip()) for host in hosts.split(",")) else "require"
+
+
+def name_pattern(names: list[str]) -> str:
+    """A regular expression, also for Postgres, for names in which * stands for any text."""
+    return "^({})$".format("|".join(re.escape(name).replace(r"\*", ".*") for name in names))
+
+
 class Login(Struct, frozen=True, omit_defaults=True):
     """How to reach the source."""
 
@@ -55,7 +84,7 @@ class Login(Struct, frozen=True, omit_defaults=True):
     user: Annotated[_Word, about("A role with REPLICATION.")] = "postgres"
     password: _Word = ""
     dbname: Annotated[_Word, about("The database to log in to, and for logical replication the one to copy.")] = ""
-    sslmode: SslMode = "prefer"
+    sslmode: SslMode = "prefer"  #: the log omits this value, so it stays the default here
     sslrootcert: Annotated[str, Meta(max_length=1 << 19), about("PEM certificates to trust, or the word system.")] = ""
 
     def addresses(self) -> list[tuple[str, int]]:
@@ -76,6 +105,42 @@ class Exclusions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=
     tables: Annotated[list[_Word], about("Each as SCHEMA.TABLE. Also views and sequences.")] = []
     extensions: list[_Word] = []
     of_provider: Annotated[bool, about("Also what belongs to a known managed service.")] = True
+
+
+class Consent(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What the operator accepts for a copy of a whole server."""
+
+    allow_login: Annotated[list[_Word], about("Roles that keep their passwords whatever pg_hba.conf says.")] = []
+    discard_unlogged: Annotated[
+        list[_Word], about("Unlogged tables whose rows may stay behind, each as DATABASE.SCHEMA.TABLE. * stands for any text.")
+    ] = []
+    rebuild_indexes: Annotated[bool, about("Rebuild the indexes whose collation has another version here.")] = False
+
+
+class Logins(Struct, frozen=True):
+    """The source's roles with LOGIN, by whether its pg_hba.conf admits them over the network with a password."""
+
+    admitted: list[_Word]
+    barred: list[_Word]
+    #: Barred only because the file cannot be read, and probably an application's: neither superusers nor the follower's role.
+    undecided: list[_Word]
+    is_read: bool
+
+
+class Collation(Struct, frozen=True):
+    """One that the source uses."""
+
+    name: str
+    provider: str
+    locale: str
+    version: str
+
+
+class Survey(Struct, frozen=True):
+    """What the databases of a physical source need the operator's consent for."""
+
+    unlogged: list[_Word] = []
+    mismatches: list[_Text] = []  #: collations that have another version on the compute hosts
 
 
 class Verify(Struct, frozen=True, forbid_unknown_fields=True):
@@ -114,7 +179,7 @@ class Origin(Struct, frozen=True):
 class Order(Struct, frozen=True):
     """What a follower is to do, until it gets another order."""
 
-    task: Literal["inspect", "copy", "stream", "subscribe", "release"]
+    task: Literal["inspect", "collate", "copy", "stream", "subscribe", "release"]
     login: Login
     slot: str  #: also the name of a logical follower's publication
     is_logical: bool = False
@@ -126,6 +191,7 @@ class Order(Struct, frozen=True):
     attempt: int = 0  #: another one makes a follower that has stopped begin again
     is_copied: bool = False  #: the control plane knows that the first copy is complete; for an inspection: only check the login
     exclusions: Exclusions = Exclusions()
+    collations: list[Collation] = []  #: for the task collate, which compares their versions and needs no source
 
 
 class Request(Struct, frozen=True):
@@ -144,7 +210,7 @@ class Facts(Struct, frozen=True):
     pg_version: int
     database: _Word
     locales: list[_Word]
-    settings: dict[_Word, _Word]
+    settings: dict[_Word, str]
     system_id: _Word = ""
     owners: list[_Word] = []  #: its roles that are named like the owner of a project
     exclusions: Exclusions | None = None  #: the order's, and the provider's
@@ -170,7 +236,9 @@ class Report(Struct, omit_defaults=True):
     warnings: list[_Text] = []
     facts: Facts | None = None
     comparison: Comparison | None = None  #: None from a physical follower, and from one of release 0.4.0
-    settings: dict[_Word, _Word] | None = None  #: the source's ``SOURCE_SETTINGS``, when it last answered
+    settings: dict[_Word, str] | None = None  #: the source's, when it last answered
+    logins: Logins | None = None  #: likewise, of a physical source
+    survey: Survey | None = None
 
 
 def encode_piece(path: str, content: bytes) -> bytes:

@@ -3,13 +3,9 @@
 from collections.abc import Mapping
 
 from neon_services.ground.errors import NeonError
-from neon_services.protocols.follow import SOURCE_SETTINGS, Facts
-from neon_services.source.sessions import Session, column, rows
-
-
-async def read_settings(session: Session) -> dict[str, str]:
-    query = "SELECT lower(name), setting FROM pg_settings WHERE lower(name) = ANY(%s) AND source = ANY(%s)"
-    return dict(await rows(session, query, SOURCE_SETTINGS, ["configuration file", "command line"]))
+from neon_services.protocols.follow import Facts
+from neon_services.source.sessions import Session, column
+from neon_services.source.settings import read_settings
 
 
 async def describe(session: Session, login: Mapping[str, str], *, one_database: bool = False) -> Facts:

@@ -16,6 +16,7 @@ _ADVICE = {
     "database": "Check its address, its pg_hba.conf, the password, and that one of max_wal_senders is free",
     "true": "It needs a line for replication from this host in pg_hba.conf, and a free one of max_wal_senders",
 }
+_WITHOUT_TLS = "Turn on ssl there, or choose the sslmode disable if nobody else can read that network"
 
 
 class SourceError(NeonError):
@@ -38,7 +39,8 @@ async def connect(login: Mapping[str, str], replication: str = "") -> AsyncItera
         # A WAL sender knows only the simple query protocol.
         session = await psycopg.AsyncConnection.connect(autocommit=True, cursor_factory=psycopg.AsyncClientCursor, **parameters)
     except (psycopg.Error, UnicodeError) as error:
-        raise SourceError(f"cannot connect to the source: {one_line(error)}. {_ADVICE[replication]}") from None
+        advice = _WITHOUT_TLS if "SSL was required" in str(error) else _ADVICE[replication]
+        raise SourceError(f"cannot connect to the source: {one_line(error)}. {advice}") from None
     try:
         if replication != "true":
             await session.execute("SET search_path = pg_catalog, pg_temp")

@@ -16,6 +16,7 @@ def test_follow_and_cut_over(tab, site):
         source.sql('create unlogged table "<b>cache</b>" ()')
         tab.click("Follow a database")
         login = {"Hosts": "127.0.0.1", "Port": str(source.port), "Role": "mover", "Password": PASSWORD}
+        login["Unlogged tables to discard"] = "shop.public.*"
         tab.submit("Follow", {"Name": "outside", **login})
         expect(tab.dialog).to_contain_text("max_slot_wal_keep_size")
         tab.click("Close", tab.dialog)

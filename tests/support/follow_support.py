@@ -13,6 +13,7 @@ import psycopg
 
 from neon_services.local.certificates import Authority
 from neon_services.local.processes import give_to_services, make_directory
+from neon_services.protocols.follow import SOURCE_GRANT
 from tests.support.api_support import OWNER, ApiProject, refusal_of
 from tests.support.compute_fixture import Database, run
 from tests.waiting import wait_until
@@ -99,6 +100,7 @@ class Sources(contextlib.ExitStack):
         made.start()
         roles = (f"create role mover login replication password $${PASSWORD}$$", f"alter role postgres password $${PASSWORD}$$")
         made.sql(*roles, "create database shop", database="postgres")
+        made.sql(SOURCE_GRANT.replace("ROLE", "mover"))
         made.sql("create table orders (id serial primary key, note text)", "insert into orders (note) values ('first')")
         return made
 
@@ -136,6 +138,8 @@ class Follows(ApiProject):
     @classmethod
     def begin(cls, whole, *servers, login=(), **wish):
         body = {"name": f"follows-{next(_NUMBERS)}", "source": login_of(*servers, **dict(login)), **wish}
+        if wish.get("method") != "logical":
+            body["accept"] = {"allow_login": [cls.role], **wish.get("accept", {})}
         try:
             made = whole.control.call("POST", "/projects/follow", body)
         except urllib.error.HTTPError as error:

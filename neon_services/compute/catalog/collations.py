@@ -13,7 +13,7 @@ import psycopg
 from neon_services.compute.activity import ActivityWatch
 from neon_services.compute.sessions import Server, Session, column, execute
 from neon_services.ground.errors import NeonError
-from neon_services.protocols.collations import CHECK_TIMEOUT_S, INDEXES_MAX, CollationReport, Mismatch
+from neon_services.protocols.collations import CHECK_TIMEOUT_S, IN_USE, INDEXES_MAX, CollationReport, Mismatch
 
 log = logging.getLogger(__name__)
 
@@ -21,32 +21,7 @@ _FIRST_CHECK_S = 60.0  # it reads the catalogs of every database, which must not
 _NEXT_CHECK_S = 300.0
 _NAMES_IN_ALERT = 10
 _DATABASES = "SELECT datname FROM pg_database WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY 1"
-# pg_depend omits built-in collations, so the query reads the indexes themselves. 100 is the OID of the default collation,
-# by which jsonb compares its strings.
-_IN_USE = r"""
-WITH RECURSIVE part (index, type, coll) AS (
-    SELECT indexrelid, atttypid, attcollation
-    FROM pg_index JOIN pg_attribute ON attrelid = indexrelid AND attnum <= indnkeyatts WHERE indexrelid >= 16384
-  UNION
-    SELECT index, inside.* FROM part JOIN pg_type t ON t.oid = type, LATERAL (
-        SELECT greatest(typbasetype, typelem), 0::oid
-        UNION ALL SELECT atttypid, attcollation FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0 AND NOT attisdropped
-        UNION ALL SELECT rngsubtype, rngcollation FROM pg_range WHERE t.oid IN (rngtypid, rngmultitypid)) inside
-), used (index, coll) AS (
-    SELECT index, CASE WHEN type = 'jsonb'::regtype THEN 100 ELSE coll END FROM part
-  UNION
-    SELECT indexrelid, string_to_table(found[1], ' ')::oid
-    FROM pg_index, regexp_matches(concat(indexprs, indpred), ':inputcollids? (?:\(o )?(\d+(?: \d+)*)', 'g') found
-), versions (coll, name, stored, actual) AS MATERIALIZED (
-    SELECT 100::oid, 'default', datcollversion, pg_database_collation_actual_version(oid)
-    FROM pg_database WHERE datname = current_database() AND datcollversion IS NOT NULL
-  UNION ALL
-    SELECT oid, format('%s.%I', collnamespace::regnamespace, collname), collversion, pg_collation_actual_version(oid)
-    FROM pg_collation
-    WHERE collversion IS NOT NULL AND oid IN (SELECT coll FROM used UNION SELECT attcollation FROM pg_attribute)
-)
-"""
-_MISMATCHES = f"""{_IN_USE}
+_MISMATCHES = f"""{IN_USE}
 SELECT name, stored, actual, ARRAY(
     SELECT index::regclass::text COLLATE "C" FROM used JOIN pg_class c ON c.oid = index
     WHERE used.coll = versions.coll AND relkind = 'i' AND relpersistence <> 't' ORDER BY 1)
@@ -112,9 +87,7 @@ class Collations:
     async def refresh(self, server: Server, database: str) -> None:
         """Record the host's versions, which for built-in collations takes a superuser. Raises CollationsUnreadable."""
         async with self._session(server, database, _deadline()) as session, session.transaction():
-            await execute(session, "ALTER DATABASE {} REFRESH COLLATION VERSION", database)
-            for schema, name in await (await session.execute(_OUTDATED)).fetchall():
-                await execute(session, "ALTER COLLATION {}.{} REFRESH VERSION", schema, name)
+            await record_versions(session, database)
 
     @contextlib.asynccontextmanager
     async def _session(self, server: Server, database: str, deadline: float) -> AsyncIterator[Session]:
@@ -127,12 +100,18 @@ class Collations:
             raise CollationsUnreadable(str(error).rpartition("FATAL:")[2].strip()) from error
 
 
+async def record_versions(session: Session, database: str) -> None:
+    await execute(session, "ALTER DATABASE {} REFRESH COLLATION VERSION", database)
+    for schema, name in await (await session.execute(_OUTDATED)).fetchall():
+        await execute(session, "ALTER COLLATION {}.{} REFRESH VERSION", schema, name)
+
+
 async def read_versions(server: Server, session: Session) -> Versions:
     """Before pg_upgrade, which takes the versions of built-in collations from initdb although it rebuilds no index."""
     versions: Versions = {}
     for database in await column(session, "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"):
         async with await server.connect(database) as inside:
-            found = await inside.execute(f"{_IN_USE} SELECT stored, name FROM versions WHERE coll <> 100")
+            found = await inside.execute(f"{IN_USE} SELECT stored, name FROM versions WHERE coll <> 100")
             if rows := await found.fetchall():
                 versions[database] = rows
     return versions

@@ -22,6 +22,7 @@ from neon_services.compute.activity import ActivityWatch
 from neon_services.compute.catalog.apply_spec import apply_spec
 from neon_services.compute.catalog.catalog_changes import CatalogChanges
 from neon_services.compute.catalog.collations import Collations
+from neon_services.compute.catalog.index_rebuild import IndexRebuild
 from neon_services.compute.catalog.takeover import ARCHIVE_SETTINGS, adopt_outside_data, store_system_settings
 from neon_services.compute.datadir.archive_queue import restore_archive_queue
 from neon_services.compute.datadir.block_map import MAP_FILE, CacheState, LocalForks, read_cache_state
@@ -64,6 +65,7 @@ from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.ground.process import notify_systemd
 from neon_services.protocols.aux_files import HOT_PAGES
 from neon_services.protocols.catalogs import Outcome
+from neon_services.protocols.collations import REBUILD_SETTING
 
 log = logging.getLogger(__name__)
 
@@ -409,7 +411,8 @@ class ComputeNode:
         settings = self._configure()
         hold = self.options.pgdata / _HOLD_FILE
         runs_jobs = "pg_cron" in settings.fixed["shared_preload_libraries"]
-        if is_held := self.directory.is_branch or bool(self.spec.catalog_changes) or runs_jobs:
+        rebuilds = self.spec.setting(REBUILD_SETTING) == "on"
+        if is_held := self.directory.is_branch or bool(self.spec.catalog_changes) or runs_jobs or rebuilds:
             hold.touch()
         await self._start_postgres()
         log.info("Postgres serves on port %d, reading at %s", settings.port, format_lsn(base_lsn))
@@ -431,6 +434,9 @@ class ComputeNode:
         if is_held or not self.times.adopted:  # else only the privileges are left to check, as the last run has done
             problem = await self._changes.apply(self.spec.catalog_changes, new_branch, runs_jobs=runs_jobs)
         self._parks = self.options.park and problem is None  # the next start has to try again
+        if rebuilds:
+            await (rebuild := IndexRebuild()).lock(self.server)
+            self._spawn("the rebuild of indexes", rebuild.run)
         hold.unlink(missing_ok=True)
         if not self.spec.skip_pg_catalog_updates:
             try:

@@ -81,7 +81,7 @@ async def plan_copy(
     copy_catalog(source, draft, of_the_past=bool(point.lsn))
     stored = await services.timelines.catalog(state, project, point.timeline, point.lsn)
     copied = catalog_of(draft, stored)
-    if not (onto or point.lsn or snapshot or source.protected or is_closed):
+    if not (onto or point.lsn or snapshot or source.protected or is_closed or project.takes_outside_wal(source_id)):
         return Copy(source_id, False, copied, None, {})
 
     involved = {i: project.branch(i) for i in (onto, living_id if living else "") if i}

@@ -9,6 +9,7 @@ from neon_services.control_plane.api.settings import apply_settings, defaults_of
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES, PRELOAD, settings_of
 from neon_services.control_plane.state.drafts import make_draft
+from neon_services.control_plane.state.limits import is_harmless
 from neon_services.control_plane.state.model import Endpoint, Project, Refused, State
 
 T = TypeVar("T")
@@ -98,7 +99,11 @@ async def _check(services: Services, wanted: _Configuration, old: dict[str, str]
     for name, (pattern, choice) in _LIBRARY_SETTINGS.items():
         if name in settings and not re.fullmatch(pattern, settings[name]):
             raise Refused(422, f"pg_settings: {name} must be {choice}, not {settings[name][:80]!r}")
-    body = {"settings": {name: value for name, value in settings.items() if name not in (*_LAG_SETTINGS, *_LIBRARY_SETTINGS)}}
+    body = {
+        "settings": {
+            name: value for name, value in checkable(settings).items() if name not in (*_LAG_SETTINGS, *_LIBRARY_SETTINGS)
+        }
+    }
     try:
         answer = await services.computes.ask_any_host(
             services.log.state, pg_version, "POST", "check_settings", body | {"compute_units": compute_units}
@@ -108,6 +113,15 @@ async def _check(services: Services, wanted: _Configuration, old: dict[str, str]
             raise
         raise Refused(422, f"Postgres does not start with these settings: {error.reason}") from None
     return set(answer["need_restart"])
+
+
+def checkable(settings: dict[str, str]) -> dict[str, str]:
+    """Without an imported server's well-formed custom settings: the check would take their prefixes for libraries."""
+    return {
+        name: value
+        for name, value in settings.items()
+        if is_harmless(name) or not re.fullmatch(r"\w+(\.\w+)+", name, re.ASCII) or re.search(r"[\0\r\n]", value)
+    }
 
 
 def _megabytes(size: str) -> float:

@@ -58,12 +58,14 @@ class Followers:
     def login_of(self, project: Project, follow: Follow) -> Login:
         return replace(follow.login, password=self._seal.open(follow.login.password, f"the source of {project.tenant}"))
 
-    async def inspect(self, state: State, order: Order) -> Report:
-        """Have a compute host check a source. Raises Refused, NodeError."""
+    async def inspect(self, state: State, order: Order, major: int = 0) -> Report:
+        """Have a compute host check a source, with this major if one is given. Raises Refused, NodeError."""
         problem = NodeError("no compute host is registered", 503)
         for name, host in sorted(state.compute_hosts.items(), key=lambda item: item[1].scheduling != "active"):
+            if major and major not in host.pg_versions:
+                continue
             url, spec = f"{host.url}/v1/endpoint/inspect-{secrets.token_hex(8)}", _NOWHERE | {"follow": True}
-            body = {"config": {"spec": spec}, "pg_version": max(host.pg_versions, default=1)}
+            body = {"config": {"spec": spec}, "pg_version": major or max(host.pg_versions, default=1)}
             try:
                 report = await self._post(name, url, body, Request(order, question="check"))
             except NodeError as error:

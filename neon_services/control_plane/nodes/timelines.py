@@ -310,7 +310,10 @@ class TimelineKeeper:
         found = await self._nodes.find(Scope.PAGESERVER_API, f"{url}/catalog?{query}")
         if found is None and await self._nodes.find(Scope.PAGESERVER_API, url) is None:
             raise NodeError(f"the pageserver of timeline {timeline_id} has not attached it yet: try again", 503)
-        return None if found is None else msgspec.convert(found, StoredCatalog)
+        catalog, follow = None if found is None else msgspec.convert(found, StoredCatalog), project.follow
+        if catalog and follow and follow.timeline == timeline_id and (holders := follow.password_holders()) is not None:
+            return catalog.with_passwords_of(holders)
+        return catalog
 
     async def commit_time(self, state: State, project: Project, timeline_id: str, lsn: str = "") -> float:
         """Of the last commit up to an LSN, or of all that the pageserver has. Raises NodeError."""

@@ -69,6 +69,13 @@ def status_of(followers: Followers, project_id: str, project: Project, follow: F
     return Status(report.state, report.message, report.lag_s if is_current else time.monotonic() - heard.current_at, report)
 
 
+def note_source(follow: Follow, report: Report) -> None:
+    """Keep in a draft what a follower has last seen at the source."""
+    for name in ("settings", "logins", "survey"):
+        if (seen := getattr(report, name)) is not None:
+            setattr(follow, name, seen)
+
+
 def how_to_release(follow: Follow) -> str:
     publication = f"; DROP PUBLICATION {follow.slot}" if follow.is_logical else ""
     hosts = " or ".join(f"{host}:{port}" for host, port in follow.login.addresses())
@@ -178,8 +185,7 @@ class Following(Collector):
         if report.new_history and follow.history and report.new_history[-1][0] >= follow.history[-1][0]:
             wanted.history = report.new_history
         wanted.subscriber_id = follow.subscriber_id or report.subscriber_id
-        if report.settings is not None:
-            wanted.settings = {name: report.settings[name] for name in protocol.SOURCE_SETTINGS if name in report.settings}
+        note_source(wanted, report)
         if not follow.copied_at and timeline.ready:
             if follow.is_logical and report.state == "following":
                 first_lsn = await self._timelines.last_commit(self._log.state, project, follow.timeline, may_wake=True)

@@ -44,6 +44,8 @@ def settings_of(project: Project, endpoint: Endpoint, more_defaults: Sequence[st
         settings |= branch.inherited_settings
         settings.pop(RELEASE_GUARD, None)
     settings |= {name.lower(): value for name, value in endpoint.pg_settings.items()}
+    if endpoint.read_only and settings.get("default_transaction_isolation", "").lower() == "serializable":
+        settings["default_transaction_isolation"] = "repeatable read"  # a hot standby would refuse every query
     if (follow := project.follow_of(endpoint.branch)) and follow.is_logical:  # a write would collide with the source's
         settings["default_transaction_read_only"] = "on"
     return settings | ({"wal_level": "logical"} if project.logical_replication else {})

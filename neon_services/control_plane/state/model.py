@@ -23,7 +23,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.branch_copy import Rule
-from neon_services.protocols.follow import Exclusions, History, Login
+from neon_services.protocols.follow import Consent, Exclusions, History, Login, Logins, Survey
 
 T = TypeVar("T")
 
@@ -365,7 +365,17 @@ class Follow(_Part):
     ended_at: float = 0  # by a cutover
     is_released: bool = False  # the source has dropped the slot
     exclusions: Exclusions | None = None
-    settings: dict[str, str] | None = None  # the source's latest, which a cutover takes
+    settings: dict[str, str] | None = None  # the source's latest
+    taken_settings: dict[str, str] | None = None  # those that the project has got last; None: its endpoint defaults
+    logins: Logins | None = None  # the latest of a physical source, as is the survey
+    survey: Survey | None = None
+    consent: Consent | None = None  # None: an earlier release has begun to follow, and asked for none
+
+    def password_holders(self) -> set[str] | None:
+        """The roles that keep the source's passwords; None for all, so that an upgrade locks no role out on a guess."""
+        if self.logins is None or not (self.logins.is_read or self.consent is not None):
+            return None
+        return {*self.logins.admitted, *(self.consent.allow_login if self.consent else ())}
 
 
 _Allowance = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]

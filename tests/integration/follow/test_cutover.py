@@ -22,10 +22,13 @@ def shell(whole):
 
 def test_it_waits_for_a_clean_stop(shell, sources, follow):
     source = sources.primary()
-    source.sql("create unlogged table cache (n int)")
     project = follow(source)
+    source.sql("create unlogged table cache (n int)")
     project.wait_first_time(source)
     before, command = source.clock(), documented("sudo neon-admin cutover", {"shop": project.id})
+    assert "shop.public.cache: make them LOGGED" in shell.run(f"{command} --check", 1)
+    assert project.refused("POST", f"{project.path}/cutover")[0] == 422
+    shell.run(f"neon-admin source {project.id} --discard-unlogged 'shop.*.cache'")
     assert "shop.public.cache" in shell.run(f"{command} --check")
     assert "nothing has changed: the source is running" in shell.run(f"{command} --timeout 1", 1)
     with shell.background(f"{command} --json 2> progress") as cutover:
@@ -110,7 +113,7 @@ def test_the_way_back_by_logical_replication(sources, follow):
 def test_it_takes_the_last_settings_of_a_hardened_source(sources, follow):
     source = sources.primary(intervalstyle="iso_8601")
     source.sql("drop schema public", "revoke all on database postgres from public", database="postgres")
-    project = follow(source)
+    project = follow(source, accept={"discard_unlogged": ["postgres.*"]})
     own = project.endpoint()["settings"]["pg_settings"] | {"intervalstyle": "sql_standard"}
     project.api(
         "PATCH", f"{project.path}/endpoints/{project.endpoint()['id']}", {"endpoint": {"settings": {"pg_settings": own}}}

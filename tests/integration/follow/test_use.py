@@ -47,7 +47,9 @@ def source(whole):
 def shop(whole, shell, source):
     command = documented("sudo neon-admin import-project shop --follow ", {"db1": "127.0.0.1", "5432": source.port})
     tls = f"--sslmode verify-full --sslrootcert {source.authority}"
-    result = json.loads(shell.run(f"{command} {tls} --slot ours --json < password 2> progress || (cat progress; exit 1)"))
+    result = json.loads(
+        shell.run(f"{command} {tls} --slot ours --allow-login postgres --json < password 2> progress || (cat progress; exit 1)")
+    )
     project = Follows.existing(whole, result["rows"][0]["project_id"])
     project.wait_first_time(source)
     yield project

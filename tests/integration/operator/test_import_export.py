@@ -9,6 +9,7 @@ import psycopg
 import pytest
 
 from neon_services.local.processes import AS_USER, SCRIPTS, make_directory
+from neon_services.protocols.follow import SOURCE_GRANT
 from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.support.compute_fixture import Database, generate_english_locale, run, running_stock
@@ -64,7 +65,9 @@ def old(whole):
     try:
         roles = {"mover": "replication", "unlisted": "replication", "app": "", "neondb_owner": ""}
         sql(old, *(f"create role {name} login {more} password $${PASSWORD}$$" for name, more in roles.items()))
+        sql(old, SOURCE_GRANT.replace("ROLE", "mover, unlisted"))
         sql(old, 'create database "the shop" owner app', 'revoke all on database "the shop" from public')
+        sql(old, 'grant connect on database "the shop" to mover')
         sql(old, "create database legacy template template0 encoding 'LATIN1' locale 'C'")
         sql(
             old,

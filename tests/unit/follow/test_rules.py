@@ -4,6 +4,7 @@ import io
 import tarfile
 import time
 
+import msgspec
 import pytest
 
 from neon_services.compute.jobs.follow import hosts
@@ -11,7 +12,7 @@ from neon_services.compute.jobs.follow.first_copy import copied_pieces
 from neon_services.compute.jobs.follow.hosts import HostStatus
 from neon_services.compute.jobs.follow.shutdown import ShutdownWatch
 from neon_services.ground.errors import ProtocolViolation
-from neon_services.protocols.follow import Login, Order
+from neon_services.protocols.follow import Login, Order, default_sslmode
 
 ORDER = Order("stream", Login("db1"), "neon", system_id="7")
 FIRST, SECOND = [(1, 0)], [(1, 0), (2, 500)]
@@ -84,3 +85,17 @@ async def test_the_first_copy_takes_whole_pages_and_no_secrets():
     ]
     with pytest.raises(ProtocolViolation, match="ends inside"):
         await pieces_of(files, cut=100_000)
+
+
+@pytest.mark.parametrize("hosts", ["127.0.0.1", "::1", "localhost", "/run/postgresql", "127.0.0.2, localhost"])
+def test_loopback_needs_no_tls(hosts):
+    assert default_sslmode(hosts) == "prefer"
+
+
+@pytest.mark.parametrize("hosts", ["db1", "10.0.0.1", "127.0.0.1,db2", "127.example.com", "localhost.example.com"])
+def test_any_other_host_needs_tls(hosts):
+    assert default_sslmode(hosts) == "require"
+
+
+def test_a_stored_login_without_an_sslmode_still_connects_as_before():
+    assert msgspec.json.decode(b'{"host": "db1"}', type=Login).sslmode == "prefer"

@@ -13,10 +13,11 @@ from typing import Literal
 
 from neon_services.compute.jobs.follow.follower import Login
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
-from neon_services.protocols.follow import History, Order
+from neon_services.protocols.follow import History, Logins, Order
 from neon_services.protocols.pgwire import startup_message
-from neon_services.source.checks import read_settings
+from neon_services.source.logins import read_logins
 from neon_services.source.sessions import Session, SourceError, column, connect, rows
+from neon_services.source.settings import read_settings
 
 _PROBE_TIMEOUT_S = 8.0
 _PING_TIMEOUT_S = 1.0
@@ -49,6 +50,7 @@ class HostStatus:
     has_primary: bool = False  #: it is a standby that receives WAL
     slot_lsn: int = 0  #: 0 without a valid slot
     settings: dict[str, str] | None = None
+    logins: Logins | None = None
 
     @property
     def wal_timeline(self) -> int:
@@ -60,7 +62,7 @@ async def probe(host: str, login: Login, slot: str) -> HostStatus:
         async with asyncio.timeout(_PROBE_TIMEOUT_S), connect(login, "database") as session:
             ((system_id, timeline, lsn, _),) = await rows(session, "IDENTIFY_SYSTEM")
             ((is_standby, has_primary, slot_lsn),) = await rows(session, _STATE, slot)
-            settings = await read_settings(session)
+            settings, logins = await read_settings(session), await read_logins(session)
             history, version = await _history(session, int(timeline)), session.info.server_version
     except (SourceError, TimeoutError) as error:
         return HostStatus(host, str(error) or "the source does not answer", await _ping(login))
@@ -76,6 +78,7 @@ async def probe(host: str, login: Login, slot: str) -> HostStatus:
         has_primary,
         parse_lsn(slot_lsn or "0/0"),
         settings,
+        logins,
     )
 
 

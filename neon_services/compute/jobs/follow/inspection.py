@@ -1,4 +1,4 @@
-"""The two short tasks at a source: the checks before it is followed, and the removal of what following has left there."""
+"""The short tasks at a source: the checks before it is followed, and the removal of what following has left there."""
 
 import asyncio
 from pathlib import Path
@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from psycopg import sql
 
 from neon_services.compute.jobs.follow import hosts
+from neon_services.compute.jobs.follow.collation_versions import mismatches, survey
 from neon_services.compute.jobs.follow.follower import Follower, Login, some
 from neon_services.compute.jobs.follow.subscriber import scope
 from neon_services.compute.jobs.follow.subscriber.dumps import run
@@ -14,7 +15,7 @@ from neon_services.compute.jobs.follow.subscriber.publication import check_publi
 from neon_services.compute.node.postgres_process import server_version
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
-from neon_services.protocols.follow import PLAIN_ROLE, Exclusions, Facts, Order
+from neon_services.protocols.follow import PLAIN_ROLE, Exclusions, Facts, Order, Survey
 from neon_services.source.checks import check_base_backup, describe
 from neon_services.source.sessions import Session, SourceError, column, connect, rows
 
@@ -98,6 +99,9 @@ class Inspection(Follower):
                 status, order, server_version(str(postgres)) if postgres.exists() else status.version
             ):
                 raise NeonError(objection)
+        self._report.logins = chosen.logins
+        if postgres.exists():  # the control plane refuses a major that no host has
+            self._report.survey = await survey(postgres, login)
         return replace(facts, system_id=chosen.system_id)
 
     async def _describe(self, session: Session, login: Login) -> Facts:
@@ -126,6 +130,18 @@ class Inspection(Follower):
             raise NeonError("the source has no superuser with LOGIN, which branches need to start: create one")
         if not await column(session, "SELECT 1 FROM pg_database WHERE datname = 'postgres' AND datallowconn"):
             raise NeonError("the source has no database postgres that allows connections, which computes need: create it")
+
+
+class Collating(Follower):
+    """Compares the collations of a server that is imported, which only the operator's command can reach."""
+
+    def __init__(self, order: Order, directory: Path, postgres: Path) -> None:
+        super().__init__(order, directory)
+        self._postgres = postgres
+
+    async def run(self) -> None:
+        self._report.survey = Survey(mismatches=mismatches(self._postgres, self.order.collations))
+        self.say("ended")
 
 
 class Release(Follower):

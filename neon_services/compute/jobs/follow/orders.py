@@ -12,7 +12,7 @@ from aiohttp import web
 
 from neon_services.compute.jobs.follow.first_copy import FirstCopy
 from neon_services.compute.jobs.follow.follower import Follower
-from neon_services.compute.jobs.follow.inspection import Inspection, Release
+from neon_services.compute.jobs.follow.inspection import Collating, Inspection, Release
 from neon_services.compute.jobs.follow.physical import PhysicalFollower
 from neon_services.compute.node.postgres_process import server_version
 from neon_services.compute.spec import ComputeSpec, parse_spec
@@ -51,7 +51,7 @@ class Orders:
         follower, work = await self._take(asked, parse_spec(body["spec"]))
         if asked.verify is not None:
             follower.verify(asked.verify)
-        if asked.order.task == "inspect" or (asked.order.task == "release" and asked.question):
+        if asked.order.task in ("inspect", "collate") or (asked.order.task == "release" and asked.question):
             await asyncio.wait([work], timeout=_INSPECTION_S)
         elif asked.question:
             obstacle, warnings = await follower.answer(asked.question)
@@ -114,10 +114,12 @@ def job_orders(directory: Path, postgres: str) -> Orders:
         match order.task:
             case "inspect":
                 return Inspection(order, directory, Path(postgres).parents[2])
+            case "collate":
+                return Collating(order, directory, Path(postgres))
             case "copy":
                 return FirstCopy(order, directory, spec, server_version(postgres))
             case "stream":
-                return PhysicalFollower(order, directory, spec, server_version(postgres))
+                return PhysicalFollower(order, directory, spec, server_version(postgres), Path(postgres))
             case "release":
                 return Release(order, directory)
         raise ConfigError(f"the task {order.task} needs an endpoint")

@@ -17,6 +17,7 @@ from typing import Any
 
 from neon_services.compute.jobs.follow import hosts
 from neon_services.compute.jobs.follow.choice import Choice, Keep, Leave, Situation, Stop, Stream, SwitchTimeline, Wait, choose
+from neon_services.compute.jobs.follow.collation_versions import survey
 from neon_services.compute.jobs.follow.follower import SYNC_PATIENCE_S, Follower
 from neon_services.compute.jobs.follow.hosts import START_AGAIN, HostStatus
 from neon_services.compute.jobs.follow.progress import Progress
@@ -35,6 +36,7 @@ from neon_services.wal.records import WalDecodeError
 log = logging.getLogger(__name__)
 
 _PROBE_S, _SEARCH_S, _STOPPED_PROBE_S = 5.0, 1.0, 0.2  # between probes: while streaming, without a stream, after a shutdown
+_SURVEY_S = 300.0
 _STALL_S, _SILENCE_S = 5.0, 20.0
 _GATHER_S, _GATHER_BYTES = 0.02, 1 << 20  # each append costs three safekeepers a sync
 _OVERLAP_BYTES = 128 << 10
@@ -53,9 +55,9 @@ class _Unfit(NeonError):
 class PhysicalFollower(Follower):
     """Runs until its walproposer ends."""
 
-    def __init__(self, order: Order, directory: Path, spec: ComputeSpec, pg_version: int) -> None:
+    def __init__(self, order: Order, directory: Path, spec: ComputeSpec, pg_version: int, postgres: Path) -> None:
         super().__init__(order, directory)
-        self._spec, self._pg_version = spec, pg_version
+        self._spec, self._pg_version, self._postgres = spec, pg_version, postgres
         self._end_lsn = Lsn(0)  # of the committed WAL
         self._progress, self._shutdown = Progress(), ShutdownWatch()
         self._unfit: dict[str, tuple[Lsn, str]] = {}  # by host: why, as long as our WAL ends there
@@ -79,11 +81,11 @@ class PhysicalFollower(Follower):
             await self._proposer.start(ProposerProgram.to_execute(), self._write_proposer_config(), dict(os.environ))
             self._end_lsn = await self._proposer.ready()
             self._progress.arrived(self._end_lsn)
-            work.append(asyncio.create_task(self._supervise()))
+            work += asyncio.create_task(self._supervise()), asyncio.create_task(self._keep_surveying())
             await asyncio.wait([*work, self._proposer.ended], return_when=asyncio.FIRST_COMPLETED)
             if self._proposer.ended.done():
                 raise ProposerFailed(str(self._proposer.reason))
-            work[0].result()
+            next(task for task in work if task.done()).result()
         finally:
             for task in work:
                 task.cancel()
@@ -180,7 +182,7 @@ class PhysicalFollower(Follower):
         if not status.problem and (status.has_primary or not status.is_standby):
             self._progress.source_had(status.lsn, at)
             if not status.is_standby or len(self.logins) == 1:
-                self._report.settings = status.settings
+                self._report.settings, self._report.logins = status.settings, status.logins
         if self._streams_from is not None and not status.problem:
             is_cut_off = status.is_standby and not status.has_primary
             self.say("following", f"the standby {status.host} receives no WAL from its primary" if is_cut_off else "")
@@ -299,6 +301,21 @@ class PhysicalFollower(Follower):
         finally:
             path.unlink(missing_ok=True)
 
+    async def _keep_surveying(self) -> None:
+        """A cutover needs the result when the source has stopped."""
+        while True:
+            has_surveyed = await self._survey()
+            await asyncio.sleep(_SURVEY_S if has_surveyed else _SEARCH_S)
+
+    async def _survey(self) -> bool:
+        if (status := self._streams_from) is None:
+            return False
+        try:
+            self._report.survey = await survey(self._postgres, self.logins[status.host])
+        except SourceError as error:
+            log.warning("cannot look for unlogged tables and collations: %s", error)
+        return True
+
     # -- questions
 
     async def answer(self, question: str) -> tuple[str, list[str]]:
@@ -308,9 +325,10 @@ class PhysicalFollower(Follower):
             return self._obstacle() or ("" if self._probe_rounds > known else "the source's hosts are being checked"), []
         if question == "check":
             await self._sync()  # which reads the settings
+            await self._survey()
             if (status := self._streams_from) is not None:
                 self._warnings = await cutover_warnings(self.logins[status.host], self.order.slot)
-            unknown = ["the source could not be asked for its unlogged tables: if it has any, they are empty here"]
+            unknown = ["the source could not be asked for its slots, subscriptions and jobs"]
             standbys = ["all listed hosts must stop, so stop the standbys first"] if len(self.logins) > 1 else []
             return "", (unknown if self._warnings is None else self._warnings) + standbys
         return await self._sync(), []

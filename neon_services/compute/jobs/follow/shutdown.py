@@ -15,7 +15,6 @@ from neon_services.source.sessions import SourceError, column, connect
 _GRACE_S = 10.0
 _STOP_IT = "stop its primary with a fast shutdown"
 _DATABASES = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 ORDER BY oid"
-_UNLOGGED = "SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' ORDER BY 1"
 _LEFT_BEHIND = {
     "replication slots do not move here, so their consumers must begin again": (
         "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' AND slot_name <> %s"
@@ -70,21 +69,18 @@ class ShutdownWatch:
 
 async def cutover_warnings(login: Login, slot: str) -> list[str]:
     """What of the source will not be in the project."""
-    unlogged, with_jobs = list[str](), list[str]()
-    found = {"unlogged tables will be empty": unlogged, "pg_cron's jobs will be paused": with_jobs}
+    with_jobs = list[str]()
+    found = {"pg_cron's jobs will be paused": with_jobs}
     try:
         async with connect(login) as session:
             databases = await column(session, _DATABASES)
             found |= {text: await column(session, query, slot) for text, query in _LEFT_BEHIND.items()}
     except SourceError as error:
-        return [f"unlogged tables, if the source has any, will be empty: {error}"[:TEXT_MAX]]
+        return [f"the source cannot be asked for its slots, subscriptions and jobs: {error}"[:TEXT_MAX]]
     for database in databases:
         try:
             async with connect(login | {"dbname": database}) as session:
-                unlogged += (f"{database}.{name}" for name in await column(session, _UNLOGGED))
                 with_jobs += await column(session, "SELECT current_database() FROM pg_extension WHERE extname = 'pg_cron'")
         except SourceError:
-            found.setdefault("unlogged tables will be empty, if there are any where the role cannot log in", []).append(
-                database
-            )
+            found.setdefault("pg_cron's jobs will be paused, if there are any in", []).append(database)
     return [f"{text}: {some(names)}"[:TEXT_MAX] for text, names in found.items() if names]

@@ -13,13 +13,22 @@ from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.catalog import add_role
 from neon_services.control_plane.api.copies import Point, branch_off
 from neon_services.control_plane.api.follow.rehearsal import rehearse
-from neon_services.control_plane.api.imports import add_imported_project, check_computes, free_owner_name
+from neon_services.control_plane.api.follow.source_state import latest, take_latest
+from neon_services.control_plane.api.imports import (
+    add_imported_project,
+    check_computes,
+    check_source,
+    free_owner_name,
+    judge_source,
+)
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.followers import seal_login
 from neon_services.control_plane.reconcile.following import how_to_release, status_of
+from neon_services.control_plane.state.catalogs import catalog_of
+from neon_services.control_plane.state.drafts import make_draft
 from neon_services.control_plane.state.history import replace_timeline
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Follow, Missing, Project, Refused, State
@@ -32,30 +41,50 @@ from neon_services.ground.openapi import route
 from neon_services.ground.pgtime import precise_time
 from neon_services.ground.validation import about
 from neon_services.protocols import follow as protocol
-from neon_services.protocols.follow import SOURCE_SETTINGS, Comparison, Exclusions, Login, Order, Report, Verify
+from neon_services.protocols.follow import (
+    Comparison,
+    Consent,
+    Exclusions,
+    Login,
+    Order,
+    Report,
+    SslMode,
+    Survey,
+    Verify,
+    default_sslmode,
+)
 
 log = logging.getLogger(__name__)
 
 _OLD_FOLLOWER = "the endpoint of the branch runs an earlier release, which cannot compare rows: restart the endpoint"
+_ONLY_PHYSICAL = "logical replication copies no passwords, builds its own indexes and copies unlogged tables: accept nothing"
 
 Method = Literal["physical", "logical"]
+
+
+class NewLogin(Login, frozen=True):
+    """How to reach the source."""
+
+    sslmode: Annotated[SslMode | None, about("Defaults to require, and on loopback to prefer.")] = None  # type: ignore[assignment]
 
 
 class FollowBody(msgspec.Struct, forbid_unknown_fields=True):
     """The body of POST."""
 
     name: Annotated[str, about("Of the new project.")]
-    source: Login
+    source: NewLogin
     method: Method = "physical"
     slot: Annotated[str, about("The name of the slot that is made at the source. Defaults to a random one.")] = ""
     max_rate_mb: Annotated[int, Meta(ge=0, le=1024), about("MiB a second of a physical first copy. 0 is no limit.")] = 0
     exclude: Exclusions = Exclusions()
+    accept: Consent = Consent()
 
 
 class SourceChange(msgspec.Struct, forbid_unknown_fields=True):
     """The body of PATCH."""
 
     source: Annotated[dict[str, Any], about("The fields that change, such as host. Without any, it tries again.")] = {}
+    accept: Annotated[Consent | None, about("Adds to what was accepted before.")] = None
 
 
 class CutoverBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -124,16 +153,6 @@ def _refusal(follow: Follow, report: Report) -> str:
     return ""
 
 
-def _with_source_settings(project: Project, current: dict[str, str], latest: dict[str, str] | None) -> dict[str, str]:
-    """The project's defaults have the source's first settings. A value that differs from those is the owner's, and stays."""
-    if latest is None:
-        return current
-    defaults = project.endpoint_defaults.get("pg_settings", {})
-    first, own = ({name.lower(): value for name, value in found.items()} for found in (defaults, current))
-    taken = {name for name in SOURCE_SETTINGS if own.get(name) == first.get(name)}
-    return {n: value for n, value in current.items() if n.lower() not in taken} | {n: latest[n] for n in latest if n in taken}
-
-
 class FollowWork:
     """For ``/api/v2`` and for neon-admin. All raise Refused, Missing, NodeError, NoRoom."""
 
@@ -143,7 +162,10 @@ class FollowWork:
     async def create(self, wish: FollowBody) -> FollowingProject:
         services, tenant, is_logical = self._services, str(TenantId.generate()), wish.method == "logical"
         slot, state, project_id = wish.slot or f"neon_{tenant[:12]}", await services.log.read(), new_id()
-        _check_login(wish.source)
+        login = Login(
+            **msgspec.structs.asdict(wish.source) | {"sslmode": wish.source.sslmode or default_sslmode(wish.source.host)}
+        )
+        _check_login(login)
         if not re.fullmatch("[a-z0-9_]{1,63}", slot):
             raise Refused(422, "slot may have a-z, 0-9 and _, at most 63 of them")
         if is_logical and not wish.source.dbname:
@@ -152,24 +174,32 @@ class FollowWork:
             raise Refused(422, "only a physical first copy can be throttled: omit the rate")
         if not is_logical and wish.exclude != Exclusions():
             raise Refused(422, "physical replication copies the whole server: exclude nothing, or use logical replication")
-        order = Order("inspect", wish.source, slot, is_logical, exclusions=wish.exclude)
+        if is_logical and wish.accept != Consent():
+            raise Refused(422, _ONLY_PHYSICAL)
+        order = Order("inspect", login, slot, is_logical, exclusions=wish.exclude)
         report = await services.followers.inspect(state, order)
         facts, timeline = report.facts, str(TimelineId.generate())
         assert facts is not None
         if facts.exclusions is None and wish.exclude != Exclusions():
             raise Refused(422, "a compute host runs an earlier release, which can exclude nothing: finish the upgrade first")
         await check_computes(services, state, facts.pg_version, facts.locales, facts.settings)
+        warnings = list(report.warnings)
+        if not is_logical:  # unlogged tables are empty on any branch, so only a cutover would lose their rows
+            survey = report.survey or Survey()
+            warnings += check_source(report.logins, Survey(mismatches=survey.mismatches), wish.accept)
+            if lost := judge_source(None, Survey(survey.unlogged), wish.accept)[0]:
+                warnings.append(f"a cutover will be refused, because {lost}")
         ids = project_id, new_id("br-"), new_id("ep-")
 
         def create(draft: State) -> None:
             now = time.time()
             project = Project(wish.name, tenant, facts.pg_version, now, now, choose_pageserver(draft))
-            branch = add_imported_project(draft, project, ids, timeline, facts.settings)
+            branch = add_imported_project(draft, project, ids, timeline, facts.settings, report.survey)
             add_role(branch, owner := free_owner_name(facts.owners), services.seal)
             project.follow = Follow(
                 branch=ids[1],
                 timeline=timeline,
-                login=seal_login(wish.source, services.seal, tenant),
+                login=seal_login(login, services.seal, tenant),
                 slot=slot,
                 compute_host=choose_compute_host(draft, facts.pg_version),
                 owner=owner,
@@ -178,11 +208,15 @@ class FollowWork:
                 system_id=facts.system_id,
                 max_rate_mb=wish.max_rate_mb,
                 exclusions=facts.exclusions,
+                taken_settings=facts.settings,
+                logins=report.logins,
+                survey=report.survey,
+                consent=wish.accept,
             )
 
         await services.change(project_id, f"project {wish.name} follows a source", create)
         project = responses.project(project_id, services.log.state.project(project_id), services.front)
-        return {"project": project, "warnings": report.warnings, **self.status(project_id)}
+        return {"project": project, "warnings": warnings, **self.status(project_id)}
 
     def status(self, project_id: str) -> FollowResult:
         project = self._services.log.state.project(project_id)
@@ -216,7 +250,11 @@ class FollowWork:
             login = msgspec.convert(msgspec.structs.asdict(old) | wish.source, Login)
         except msgspec.ValidationError as error:
             raise Refused(422, f"source: {error}") from None
+        if login.host != old.host and old.sslmode == "prefer" and "sslmode" not in wish.source:
+            login = msgspec.structs.replace(login, sslmode=default_sslmode(login.host))
         _check_login(login)
+        if known.is_logical and wish.accept is not None:
+            raise Refused(422, _ONLY_PHYSICAL)
         if known.is_logical and login.dbname != old.dbname:
             raise Refused(422, "the database of logical replication cannot be changed: follow it in another project")
         if wish.source:
@@ -227,7 +265,14 @@ class FollowWork:
         def update(state: State) -> None:
             follow = _follow_of(state.project(project_id))
             follow.login, follow.stopped, follow.is_released = seal_login(login, self._services.seal, project.tenant), "", False
-            follow.attempt += not wish.source
+            follow.attempt += not wish.source and wish.accept is None
+            if (more := wish.accept) is not None:
+                had = follow.consent or Consent()
+                follow.consent = Consent(
+                    sorted({*had.allow_login, *more.allow_login}),
+                    sorted({*had.discard_unlogged, *more.discard_unlogged}),
+                    had.rebuild_indexes or more.rebuild_indexes,
+                )
 
         await self._services.change(project_id, f"change the source of {project_id}", update)
         return self.status(project_id)
@@ -269,6 +314,10 @@ class FollowWork:
                 obstacle, refusal, warnings = report.obstacle, _refusal(follow, report), list(report.warnings)
         except NodeError as error:
             obstacle = f"the follower does not answer: {error.reason}"
+        if lost := self._judge(project_id, project)[0]:
+            if not wish.force:
+                raise Refused(422, lost)
+            warnings.append(f"the cutover was forced, although {lost}")
         if reason := refusal or obstacle:
             if not wish.force:
                 raise Refused(422 if refusal else 423, reason)
@@ -287,27 +336,41 @@ class FollowWork:
                     warnings.append("the rows have yet to be compared with the source's: keep it writable until they are")
         except NodeError as error:
             warnings = [f"the follower does not answer: {error.reason}"]
-        if refusal and not wish.force:
+        lost, more = self._judge(project_id, project)
+        if (refusal := refusal or lost) and not wish.force:
             raise Refused(422, refusal)
-        latest = None if wish.force else self._latest_settings(project_id, follow)
+        warnings += more
+        trial = make_draft(services.log.state).project(project_id)
+        if not wish.force:
+            take_latest(trial, latest(services, project_id, follow))
         settings: dict[str, str] = {}
-        for endpoint in project.endpoints_of(follow.branch).values():
-            settings = _with_source_settings(project, endpoint.pg_settings, latest)
+        for endpoint in trial.endpoints_of(follow.branch).values():
+            settings = endpoint.pg_settings
             await check_computes(services, services.log.state, project.pg_version, [], settings)
         if not follow.is_logical and (refusal := await rehearse(services, project_id, follow, settings)) and not wish.force:
             raise Refused(422, f"{refusal}. Remove the cause and check again, or force the cutover")
         return [refusal, *warnings] if refusal else warnings
 
-    def _latest_settings(self, project_id: str, follow: Follow) -> dict[str, str] | None:
-        reported = self._services.followers.heard(project_id).report.settings
-        return follow.settings if reported is None else reported
+    def _judge(self, project_id: str, project: Project) -> tuple[str, list[str]]:
+        """What a physical cutover would lose without the operator's consent, and the warnings."""
+        follow = latest(self._services, project_id, _follow_of(project))
+        lost, warnings = judge_source(follow.logins, follow.survey, follow.consent or Consent())
+        return lost and f"{lost}. `neon-admin source {project.name}` takes these options", warnings
 
     async def _switch(self, project_id: str, project: Project, follow: Follow, warnings: list[str]) -> CutoverResult:
         services = self._services
         end = await services.timelines.last_commit(services.log.state, project, follow.timeline, may_wake=True)
         heard = services.followers.heard(project_id)
         arrived_lsn = heard.report.lsn  # a follower that restarts during the switch reports none
-        settings = self._latest_settings(project_id, follow)
+        follow = msgspec.structs.replace(latest(services, project_id, follow), consent=follow.consent or Consent())
+        roles = None
+        if not follow.is_logical:
+            stored, holders = (
+                await services.timelines.catalog(services.log.state, project, follow.timeline),
+                follow.password_holders(),
+            )
+            if stored is not None and holders is not None:
+                roles = catalog_of(project.branch(follow.branch), stored.with_passwords_of(holders)).roles
 
         def switch(state: State) -> str:
             changed, now = state.project(project_id), time.time()
@@ -315,11 +378,10 @@ class FollowWork:
             if draft.ended_at:
                 raise Refused(409, f"project {changed.name} has been cut over already")
             draft.ended_at, draft.is_released, branch.updated_at = now, False, now
-            for endpoint in changed.endpoints_of(follow.branch).values():
-                endpoint.pg_settings = _with_source_settings(project, endpoint.pg_settings, settings)
-            if follow.is_logical:
-                take_over(branch, None)  # drops the subscription
-            else:
+            take_latest(changed, follow)
+            if follow.is_logical or roles is not None:
+                take_over(branch, roles)  # which also drops a logical follower's subscription
+            if not follow.is_logical:
                 replace_timeline(changed, branch, branch_off(state, changed, branch, Point(follow.timeline, end)), now)
             return add_operation(changed, "apply_config" if follow.is_logical else "create_timeline", branch=follow.branch)
 
@@ -327,7 +389,7 @@ class FollowWork:
             operation = await configure(services, project_id, f"cut project {project_id} over", switch)
         except Refused as error:  # production is down by now, so a bad setting must not stop the cutover
             warnings.append(f"the endpoint has not got the source's latest settings: {error}")
-            settings = None
+            follow.settings = None
             operation = await configure(services, project_id, f"cut project {project_id} over", switch)
         result: CutoverResult = {"warnings": warnings, "operations": services.operations(project_id, [operation])}
         try:

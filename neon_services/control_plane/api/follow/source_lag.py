@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from neon_services.control_plane.api.copies import Point
+from neon_services.control_plane.api.follow.source_state import update_project
 from neon_services.control_plane.api.middleware import read_time
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.client import NodeError
@@ -21,9 +22,11 @@ async def catch_up(services: Services, project_id: str, branch_id: str, *, waits
     if follow is None or not waits:
         return ""
     try:
-        return follow.stopped or (await services.followers.ask(project_id, "sync")).obstacle
+        obstacle = follow.stopped or (await services.followers.ask(project_id, "sync")).obstacle
     except NodeError as error:
         return f"the follower does not answer: {error.reason}"
+    await update_project(services, project_id)
+    return obstacle
 
 
 async def with_lag(services: Services, project_id: str, point: Point, moment: str | None, reason: str) -> Point:

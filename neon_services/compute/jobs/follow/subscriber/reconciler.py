@@ -22,8 +22,8 @@ from neon_services.compute.jobs.follow.subscriber.subscription import EMPTY_VIEW
 from neon_services.compute.sessions import Server, execute
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.follow import Report
-from neon_services.source.checks import read_settings
 from neon_services.source.sessions import Session, column, connect
+from neon_services.source.settings import read_settings
 
 _POLL_S = 0.02
 _NO_WORKER_S = 30.0

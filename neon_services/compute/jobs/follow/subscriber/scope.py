@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from neon_services.compute.jobs.follow.follower import some
 from neon_services.ground.errors import NeonError
-from neon_services.protocols.follow import Exclusions
+from neon_services.protocols.follow import Exclusions, name_pattern
 from neon_services.source.sessions import Session, column, rows
 
 #: By a role that only this provider has.
@@ -128,7 +128,7 @@ def _quoted(names: list[str]) -> str:
 
 def _patterns(exclusions: Exclusions) -> list[str]:
     lists = exclusions.schemas, exclusions.tables, exclusions.extensions
-    return ["^({})$".format("|".join(re.escape(name).replace(r"\*", ".*") for name in names)) for names in lists]
+    return list(map(name_pattern, lists))
 
 
 async def read_scope(session: Session, exclusions: Exclusions) -> Scope:

@@ -49,8 +49,17 @@ export function followSource(context) {
     field("Extensions to leave out", input("extensions")),
     checkbox("provider", "Also copy what belongs to the managed service"),
   );
+  const consent = h(
+    "div",
+    field("Also allow to log in", input("logins"), "Roles that the source's pg_hba.conf does not admit, separated by commas."),
+    field("Unlogged tables to discard", input("unlogged"), "Each as DATABASE.SCHEMA.TABLE."),
+    checkbox("rebuild", "Rebuild indexes if the collation versions differ"),
+  );
   const replication = select("method", METHODS);
-  replication.addEventListener("change", () => (exclusions.hidden = replication.value !== "logical"));
+  replication.addEventListener("change", () => {
+    consent.hidden = replication.value === "logical";
+    exclusions.hidden = !consent.hidden;
+  });
   const fields = [
     field("Name", input("name", { required: true })),
     field("Replication", replication),
@@ -61,14 +70,17 @@ export function followSource(context) {
     field("Database", input("dbname"), "Logical replication copies only this one."),
     field("TLS", select("sslmode", ["require", "verify-full", "prefer"])),
     field("CA certificate", h("textarea", { name: "sslrootcert", rows: 2 }), "For verify-full: PEM text, or the word system."),
+    consent,
     exclusions,
   ];
   ask("Follow a database", fields, "Follow", async (/** @type {Values} */ values) => {
-    const { name, method, schemas, tables, extensions, provider, ...source } = values;
+    const { name, method, schemas, tables, extensions, provider, logins, unlogged, rebuild, ...source } = values;
     const excluded = { schemas: names(schemas), tables: names(tables), extensions: names(extensions), of_provider: !provider };
     const exclude = method === "logical" ? excluded : {};
+    const accepted = { allow_login: names(logins), discard_unlogged: names(unlogged), rebuild_indexes: Boolean(rebuild) };
+    const accept = method === "logical" ? {} : accepted;
     source.sslrootcert = source.sslrootcert.trim();
-    const { project, warnings } = await change("POST", "/projects/follow", { name: name.trim(), method, source, exclude });
+    const { project, warnings } = await change("POST", "/projects/follow", { name: name.trim(), method, source, exclude, accept });
     await context.done(`Created ${project.name}`, `#/projects/${project.id}/branch`);
     if (warnings.length) inform("The first copy has begun", listed(warnings));
   });

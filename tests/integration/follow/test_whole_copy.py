@@ -1,0 +1,178 @@
+"""A source with every kind of data and setting goes through each way of moving in. The copy is whole, or it is refused.
+
+The oracle is the source's own answer to the same query.
+"""
+
+import json
+
+import psycopg
+import pytest
+
+from tests.support.backup_support import admin_shell
+from tests.support.follow_support import PASSWORD, Follows, Refusal
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
+
+SETTINGS = {
+    "search_path": "v2, public",
+    "default_transaction_isolation": "serializable",
+    "timezone": "Asia/Tokyo",
+    "datestyle": "iso, dmy",
+    "timezone_abbreviations": "India",
+    "bytea_output": "escape",
+    "extra_float_digits": "-3",
+    "transform_null_equals": "on",
+    "array_nulls": "off",
+    "pg_trgm.similarity_threshold": "0.1",
+    "app.region": "eu",
+}
+DATA = """
+create schema v2; create table v2.prices (cents int primary key); create table public.prices (cents int primary key);
+insert into v2.prices values (120); insert into public.prices values (99);
+set search_path = public;
+create extension pg_trgm; create extension hstore;
+create table words (word text collate "de-x-icu" primary key); insert into words values ('a'), ('B'), ('c');
+create table docs (id int primary key, body oid); insert into docs values (1, lo_from_bytea(0, 'contract'));
+select lo_put(body, 3000000, 'after a hole') from docs;
+select format('grant select on large object %s to reader; comment on large object %1$s is ''signed''', body) from docs;
+create unlogged table carts (id serial primary key, item text); insert into carts (item) values ('hat'), (null);
+create unlogged sequence tickets; select setval('tickets', 41);
+create sequence invoices start 7000; select nextval('invoices');
+create materialized view stale as select count(*), clock_timestamp() from orders; create index on stale (count);
+create materialized view unpopulated as select 1 with no data;
+insert into orders (note) values ('after the refresh');
+create table parts (id int primary key, twice int generated always as (id * 2) stored) partition by hash (id);
+create table part partition of parts for values with (modulus 1, remainder 0); insert into parts values (4);
+grant usage on schema v2 to public; grant select on all tables in schema public, v2 to public;
+grant select on all sequences in schema public to public
+"""
+OF_SETTINGS = {
+    "search_path": "select cents from prices",
+    "isolation": "show transaction_isolation",
+    "time": "select '01/02/2020 10:00 IST'::timestamptz::text",
+    "output": r"select '\x01'::bytea::text, (1 / 3::float8)::text",
+    "nulls": "select null = null, ('{NULL}'::text[])[1]",
+    "an extension's setting": "select 'word' % 'wonder'",
+    "an application's setting": "select current_setting('app.region')",
+}
+OF_DATA = {
+    "rows": "select (select array_agg(note order by id) from orders), (select twice from parts)",
+    "an index": "set enable_seqscan = off; select string_agg(word, '') from (table words order by word) w",
+    "large objects": "select md5(lo_get(body)), lomowner::regrole::text, lomacl::text, obj_description(body, 'pg_largeobject')"
+    " from docs join pg_largeobject_metadata on oid = body",
+    "sequences": "select last_value >= 7000 and is_called from invoices",
+    "materialized views": "select *, (select relispopulated from pg_class where relname = 'unpopulated') from stale",
+}
+OF_UNLOGGED = {"unlogged": "select array_agg(c::text order by id), (select last_value from tickets) from carts c"}
+UNLOGGED = "shop.public.carts, shop.public.tickets"
+#: As if the source's ICU had sorted by other rules: the index has the order of C, and claims that of German.
+OTHER_ICU = """
+alter table words alter word type text collate "C";
+update pg_attribute set attcollation = '"de-x-icu"'::regcollation where attrelid in ('words'::regclass, 'words_pkey'::regclass)
+    and attname = 'word';
+update pg_index set indcollation = '"de-x-icu"'::regcollation::oid::text::oidvector where indrelid = 'words'::regclass;
+update pg_collation set collversion = '1.2' where collname = 'de-x-icu'
+"""
+
+
+@pytest.fixture
+def source(sources):
+    made = sources.managed(**SETTINGS)
+    with made.connect("shop") as session:
+        session.execute("set role app")
+        for statement in DATA.split(";\n"):
+            cursor = session.execute(statement)
+            if statement.startswith("select format"):
+                session.execute(cursor.fetchone()[0])
+    made.sql(f"alter role app login password $${PASSWORD}$$", f"create role dba superuser login password $${PASSWORD}$$")
+    hba = made.pgdata / "pg_hba.conf"
+    hba.write_text(f"host all dba all reject\n{hba.read_text()}hostssl all all 0.0.0.0/0 scram-sha-256\n")
+    made.sql("select pg_reload_conf()")
+    return made
+
+
+def answers(connect, queries):
+    found = {}
+    for kind, query in queries.items():
+        with connect() as session:
+            *before, last = query.split("; ")
+            try:
+                for statement in before:
+                    session.execute(statement)
+                found[kind] = session.execute(last).fetchall()
+            except psycopg.DatabaseError as error:
+                found[kind] = str(error)
+    return found
+
+
+def at_source(source, queries):
+    found = answers(lambda: source.connect("shop"), queries)
+    assert all(isinstance(rows, list) for rows in found.values()), found
+    return found
+
+
+def here(project, queries, branch=None):
+    return answers(lambda: project.connect("root", branch, "shop", project.password("root", branch)), queries)
+
+
+def check_logins(project):
+    assert project.logs_in("app", PASSWORD) and not project.logs_in("dba", PASSWORD)
+
+
+def test_an_import(whole, source):
+    expected = at_source(source, OF_SETTINGS | OF_DATA)
+    source.sql(OTHER_ICU)
+    assert at_source(source, OF_DATA)["an index"] != expected["an index"]
+    shell = admin_shell(whole, whole.base / "importer", PGPASSWORD=PASSWORD)
+    command = f"neon-admin import-project whole --host 127.0.0.1 --port {source.port} --user mover --dbname shop"
+    refusal = shell.run(command, 1)
+    assert UNLOGGED in refusal and '"de-x-icu" in shop (de: 1.2 at the source' in refusal
+    command += " --discard-unlogged shop.public.carts --rebuild-indexes"
+    assert "sequences shop.public.tickets:" in shell.run(command, 1)
+    assert "no role abd" in shell.run(f"{command} --allow-login abd", 1)
+    made = json.loads(shell.run(f"{command} --discard-unlogged '*.tickets' --json 2> progress"))
+    assert "lose their passwords" in (shell.directory / "progress").read_text()
+    project = Follows.existing(whole, made["rows"][0]["project_id"])
+    project.add_role("root", superuser=True)
+    assert here(project, OF_SETTINGS | OF_DATA) == expected
+    assert project.api("GET", f"{project.of()}/collations")["mismatches"] == []
+    check_logins(project)
+    assert here(project, OF_SETTINGS | OF_DATA, project.branch()) == expected
+    replica = project.api("POST", f"{project.path}/endpoints", {"endpoint": {"type": "read_only"}})["endpoint"]
+    with psycopg.connect(project.conninfo("app", None, "shop", PASSWORD), host=replica["host"]) as session:
+        assert session.execute(OF_SETTINGS["search_path"]).fetchall() == expected["search_path"]
+    project.purge()
+
+
+def test_physical_following(source, follow):
+    expected = at_source(source, OF_SETTINGS | OF_DATA)
+    project = follow(source)
+    assert UNLOGGED in project.drift()
+    project.api("PATCH", f"{project.path}/follow", {"accept": {"discard_unlogged": UNLOGGED.split(", ")}})
+    source.sql(OTHER_ICU, "alter system set bytea_output = hex", "select pg_reload_conf()")
+    wait_until(lambda: source.sql("show bytea_output") == [("hex",)], "the reload")
+    expected |= at_source(source, OF_SETTINGS)
+    assert "accept with --rebuild-indexes" in project.drift()
+    with pytest.raises(Refusal, match="accept with --rebuild-indexes"):
+        follow(source)
+    with project.short_branch() as branch:
+        project.add_role("root", branch, superuser=True)
+        assert here(project, OF_SETTINGS | OF_DATA, branch) == expected
+        assert not project.logs_in("dba", PASSWORD, branch)
+    project.api("PATCH", f"{project.path}/follow", {"accept": {"rebuild_indexes": True}})
+    source.stop()
+    project.cut_over()
+    project.add_role("root", superuser=True)
+    assert here(project, OF_SETTINGS | OF_DATA) == expected
+    check_logins(project)
+
+
+def test_roles_are_not_admitted_on_a_guess(source, follow):
+    source.sql("revoke select on pg_hba_file_rules from mover")
+    with pytest.raises(Refusal, match="unknown whether app, reader may log in"):
+        follow(source, accept={"discard_unlogged": ["*"], "allow_login": []})
+    project = follow(source, accept={"discard_unlogged": ["*"], "allow_login": ["app"]})
+    source.stop()
+    project.cut_over()
+    check_logins(project)
