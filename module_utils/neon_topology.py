@@ -363,7 +363,7 @@ FLOWS = (
     ("object_store", "object_store_port", ("safekeepers", "pageservers", "control_plane", "bucket_mirror")),
     ("bucket_mirror", "bucket_mirror_http_port", ("control_plane",)),
     ("control_plane", "control_plane_port", ("pageservers", "proxies")),
-    ("proxies", "proxy_http_port", ()),
+    ("proxies", "proxy_http_port", ("proxies",)),  # for cancel requests, and the election of a floating address
 )
 _METRICS_PORTS = ("storage_broker_port", "control_plane_port", "monitoring_node_port")  # besides all that are called _http_port
 # The same as FLOWS for hosts that run endpoints. Clients reach those through the proxies only; control planes probe them.
@@ -452,8 +452,6 @@ def firewall_rules(groups: Groups, hostvars: HostVars, host: str) -> list[dict[s
             if instance not in groups.get(listener, []):
                 continue
             allowed = list(users) + (["monitoring"] if port in _METRICS_PORTS or port.endswith("_http_port") else [])
-            if port == "proxy_http_port" and floating_address(groups, hostvars, instance):
-                allowed.append("proxies")  # they ask each other for their readiness
             if port == "control_plane_port" and hostvars[instance].get("endpoint_certificate_acme_provider"):
                 allowed += ["computes", "control_plane"]  # they copy the renewed certificate
             sources = {

@@ -22,6 +22,7 @@ log = logging.getLogger(__name__)
 
 _BRANCH_PREFIX, _POOLER_SUFFIX = "br-", "-pooler"
 _NEWS_S = 300.0  # so long proxies are told of a move; by then their kernels have given up on a lost host
+_PEER_S = 15.0  # a proxy that has not asked for news in this time has stopped
 
 
 class ProxyApi:
@@ -35,6 +36,7 @@ class ProxyApi:
         self._listed: State | None = None
         self._counts: dict[str, int] = {}  # of that state, the moves of each endpoint that has any
         self._moved: dict[str, float] = {}
+        self._proxies: dict[str, float] = {}  # by address, when each last asked for news
 
     def routes(self) -> list[web.RouteDef]:
         """All of them."""
@@ -155,12 +157,14 @@ class ProxyApi:
         """Endpoints that have changed their host lately, each with its count of moves, and when to ask again.
 
         Also why the proxy cannot serve, if it cannot, and a rank by which it chooses among control planes: the lowest is best.
+        The answer lists the other proxies too, to which this one passes cancel requests.
         """
         if self._diagnosis is not None:
             problem, is_held = request.query.get("problem", ""), "held_elsewhere" in request.query
             self._diagnosis.note_proxy(request.remote or "", problem, is_held_elsewhere=is_held)
         state, probes = self._computes.known_state, self._computes.probes
-        news = {"moves": self._moved_lately(state), "again_in_s": 0.5 if len(state.compute_hosts) > 1 else 5}
+        again_in_s = 0.5 if len(state.compute_hosts) > 1 else 5
+        news = {"moves": self._moved_lately(state), "again_in_s": again_in_s, "peers": self._peers_of(request)}
         if probes is None or not probes.witnesses.safekeepers:
             return json_response(news)
         seen, address = (
@@ -170,6 +174,13 @@ class ProxyApi:
         probes.witnesses.note_proxy(address, can_serve="minority" not in request.query)
         rank = 2 if probes.witnesses.is_behind or not seen.has_any_quorum else int(self._computes.bucket_is_slow)
         return json_response(news | {"again_in_s": 0.5, "rank": rank, "objection": objection_to_proxy(seen, address)})
+
+    def _peers_of(self, request: web.Request) -> list[str]:
+        now, own = time.monotonic(), ""
+        if port := query_int(request, "port"):
+            self._proxies[own := Address(request.remote or "", port).netloc] = now
+        self._proxies = {address: at for address, at in self._proxies.items() if at > now - _PEER_S}
+        return sorted(self._proxies.keys() - {own})
 
     def _moved_lately(self, state: State) -> dict[str, int]:
         """Timed from when this control plane reads of a move, because the clock of the one that made it may be wrong."""

@@ -68,6 +68,8 @@ class Computes:
         self.moves = Moves()
         self.fates = control_plane.fates
         self._clients = Places(limits.connections_per_client)
+        self._spare_places = Places(limits.connections_per_client)
+        self._spare_rate = RateLimit(limits.client_rates, time.monotonic)
 
     @property
     def connections(self) -> int:
@@ -81,6 +83,14 @@ class Computes:
         if leave is None:
             raise refusals.too_many_from_address()
         return leave
+
+    def take_spare_place(self, address: str) -> Callable[[], None] | None:
+        """A place for a connection beyond the client's limits, until it is known whether that is a cancel request."""
+        return self._spare_places.take(address_group(address))
+
+    def allows_spare_handshake(self, address: str) -> bool:
+        """Whether such a connection gets the TLS handshake that a cancel request may begin with."""
+        return self._spare_rate.allows(address_group(address))
 
     def take_place(self, address: str) -> Callable[[], None] | None:
         """A place for a connection that may bring many requests; None when its client has too many."""
@@ -158,14 +168,16 @@ class Computes:
             return None
 
     async def cancel(self, endpoint: str, address: str, packet: bytes, *, pooled: bool = False) -> None:
-        """Give a CancelRequest to the compute of an endpoint that the client has named. Raises Refusal."""
+        """Give a CancelRequest to the compute of an endpoint that the client has named. Raises Refusal.
+
+        It is no session, and so it passes an endpoint's limits: an overloaded endpoint is where clients cancel most.
+        """
 
         async def send(compute: Compute) -> None:
             for port in {compute.port, compute.direct.port}:  # a pooled name may have led to either, and the key decides
                 await send_cancel(compute.host, port, packet)
 
-        _, leave = await self.reach(Target(endpoint, pooled=pooled), address, send)
-        leave()
+        await self._reach(Target(endpoint, pooled=pooled), address, send)
 
     async def _reach(self, target: Target, address: str, connect: Callable[[Compute], Awaitable[T]]) -> T:
         began = time.monotonic()

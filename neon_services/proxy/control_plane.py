@@ -73,6 +73,7 @@ class _News(msgspec.Struct):
     again_in_s: float
     rank: int = 0  #: the lowest is the best to ask
     objection: str = ""  #: why this proxy cannot serve
+    peers: list[str] = []  #: the other proxies, as HOST:PORT
 
 
 class _Fate(msgspec.Struct):
@@ -219,6 +220,11 @@ class ControlPlane:
                 self._give_up_on(url)
             hear(url, news.moves)
             await asyncio.sleep(_NEWS_RETRY_S if self.floating_news else min(max(news.again_in_s, _NEWS_RETRY_S), _NO_NEWS_S))
+
+    def peers(self) -> set[str]:
+        """The URLs of the other proxies. The last answer of a control plane that is down still counts, unless another is up."""
+        current = [news for url, news in self._news.items() if not self._misses[url]]
+        return {f"http://{peer}" for news in current or self._news.values() for peer in news.peers}
 
     async def wait_for_news(self) -> None:
         """Until a control plane has answered for the first time, or has had the time for it."""

@@ -5,7 +5,7 @@ from neon_services.ground.errors import NeonError
 
 #: Clients see no other code than a SQLSTATE. 53400 is configuration_limit_exceeded.
 SQLSTATE_OF_CODE: dict[str, str] = {ErrorCode.TOO_MANY_PAST_READS: "53400"}
-#: pg_isready takes an error with any other SQLSTATE for a server that accepts connections.
+#: After an error with any other SQLSTATE, libpq tries no further host of its list, and pg_isready calls the server ready.
 CANNOT_CONNECT_NOW = "57P03"
 
 
@@ -52,7 +52,7 @@ def from_control_plane(status: int, message: str, code: str = "") -> Refusal:
     known = {404: "endpoint cannot be found", 406: "endpoint is disabled"}
     text = known.get(status) or (message if status in (400, 422, 501) and message else "endpoint is temporarily unavailable")
     kind = "no_endpoint" if status in known else "control_plane"
-    sqlstate = SQLSTATE_OF_CODE.get(code, CANNOT_CONNECT_NOW if status in (406, 503) else "XX000")
+    sqlstate = SQLSTATE_OF_CODE.get(code, "XX000" if status == 400 else CANNOT_CONNECT_NOW)
     return Refusal(f"Control plane request failed: {text}", kind, sqlstate, code=code)
 
 

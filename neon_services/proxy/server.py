@@ -1,7 +1,6 @@
 """A running proxy: its listening sockets and what they share.
 
 Invariant: nothing here is kept that another proxy behind the same name would need, so any of them may be stopped at any time.
-(Cancel requests in the clear are the exception: docs/operate/proxy.md.)
 """
 
 import asyncio
@@ -23,6 +22,7 @@ from neon_services.ground.reload import watch
 from neon_services.ground.supervision import supervise
 from neon_services.ground.tls import ServerTls
 from neon_services.proxy.accepting import HEADER_TIMEOUT_S, Networks, ignore_new_clients, stop_accepting
+from neon_services.proxy.cancel import Cancelling
 from neon_services.proxy.computes import Computes, LimitSettings
 from neon_services.proxy.control_plane import ControlPlane
 from neon_services.proxy.drain import Drain
@@ -33,8 +33,8 @@ from neon_services.proxy.https.listener import accept, make_runner
 from neon_services.proxy.https.sql_http import SqlOverHttp
 from neon_services.proxy.https.sql_pool import SqlPool
 from neon_services.proxy.https.websocket import PostgresOverWebSocket
+from neon_services.proxy.peers import Peers
 from neon_services.proxy.succession import Succession
-from neon_services.proxy.tcp.cancel import Cancelling
 from neon_services.proxy.tcp.listener import PostgresFront
 
 log = logging.getLogger(__name__)
@@ -111,8 +111,10 @@ class ProxyServer:
         config = self._config
         self._session = aiohttp.ClientSession(trust_env=False, connector=aiohttp.TCPConnector(limit=0))
         self._control_plane = ControlPlane(self._session, config.auth_endpoints, config.token)
-        cancelling = Cancelling()
         computes = self._computes = Computes(self._control_plane, config.limits, config.wake_timeout_s, config.default_project)
+        cancelling = Cancelling(computes.check_address)
+        peers = Peers(self._session, self._control_plane.peers, cancelling.deliver_here)
+        cancelling.to_peers = peers.pass_cancel
         self._front = PostgresFront(
             config.zone,
             self._postgres_tls,
@@ -128,6 +130,7 @@ class ProxyServer:
         application.router.add_get("/status", _status)
         application.router.add_get("/ready", self._ready)
         self._connections.add_routes(application)
+        peers.add_routes(application)
         if config.floating_address and config.run_directory is not None:
             members = config.floating_name, config.floating_peers
             self._floating = FloatingAddress(config.floating_address, *members, config.run_directory, self._control_plane)
@@ -146,7 +149,7 @@ class ProxyServer:
             for option, address, tls in (("--wss", config.https, self._https_tls), ("--local-web", config.local_web, None)):
                 if address is None:
                     continue
-                websocket = PostgresOverWebSocket(config.zone, computes, config.handshake_timeout_s, self._drain)
+                websocket = PostgresOverWebSocket(config.zone, computes, config.handshake_timeout_s, self._drain, cancelling)
                 sql = SqlOverHttp(config.zone, self._pool)
                 runner = make_runner(sql, websocket, self._api, self._control_plane.why_not_ready, self._drain)
                 self._runners.append(runner)
@@ -160,7 +163,7 @@ class ProxyServer:
             raise
         self._tasks += [supervise("accepting HTTPS clients", serving) for serving in accepting]
         if self._succession is not None:
-            cancelling.pass_on = self._succession.pass_cancel
+            cancelling.to_predecessors = self._succession.pass_cancel
             answering = partial(self._succession.serve, self._listeners, self._retire, cancelling.deliver)
             self._tasks.append(supervise("answering newer processes", answering))
         for url in config.floating_peers:

@@ -15,7 +15,6 @@
 #include "commands/defrem.h"
 #include "miscadmin.h"
 #include "parser/analyze.h"
-#include "replication/walsender.h"
 #include "storage/proc.h"
 #include "utils/backend_status.h"
 #include "utils/lsyscache.h"
@@ -68,7 +67,7 @@ leave_pool(ParseState *state, Query *query, JumbleState *jumble)
 static void
 note_login(Port *port, int status)
 {
-	if (!am_walsender && port->application_name != NULL && strcmp(port->application_name, NEON_HTTP_APPLICATION) == 0)
+	if (neon_is_http_session())
 	{
 		pqsignal(SIGUSR2, handle_request);	/* the other backends of clients ignore it */
 		previous_post_parse = post_parse_analyze_hook;
@@ -83,6 +82,7 @@ void
 neon_note_discard(void)
 {
 	is_in_pool = true;
+	neon_await_request();
 	leave_if_idle();
 }
 

@@ -21,6 +21,7 @@
 #include "storage/fd.h"
 #include "storage/ipc.h"
 #include "utils/fmgrprotos.h"
+#include "utils/memutils.h"
 #include "utils/resowner.h"
 
 #define VERIFIERS_FILE	"neon.verifiers"	/* pairs of a role's name and its verifier, each ended by a zero */
@@ -56,8 +57,9 @@ ask_todays_password(Port *port, int status)
 	if (status == STATUS_OK && port->raddr.addr.ss_family != AF_UNIX && port->hba->auth_method == uaTrust)
 	{
 		const char *detail = NULL;
+		char	   *verifier = verifier_of(port->user_name);
 
-		status = CheckSASLAuth(&pg_be_scram_mech, port, verifier_of(port->user_name), &detail);
+		status = CheckSASLAuth(&pg_be_scram_mech, port, verifier, &detail);
 		if (status == STATUS_EOF)
 			proc_exit(0);
 		if (status != STATUS_OK)
@@ -65,6 +67,11 @@ ask_todays_password(Port *port, int status)
 					(errcode(ERRCODE_INVALID_PASSWORD),
 					 errmsg("password authentication failed for user \"%s\"", port->user_name),
 					 errhint("The past is read with the role's present password.")));
+		if (neon_is_http_session())
+		{
+			neon_login_secret = MemoryContextStrdup(TopMemoryContext, verifier);
+			neon_find_verifier = verifier_of;
+		}
 	}
 	if (previous_client_authentication)
 		previous_client_authentication(port, status);

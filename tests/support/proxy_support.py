@@ -67,6 +67,7 @@ class FakeControlPlane:
 
     def __init__(self) -> None:
         self.endpoints: dict[str, FakeEndpoint] = {}
+        self.proxies: list[int] = []  #: their HTTP ports
         self.asked: list[tuple[str, dict[str, str]]] = []
         self.api_requests: list[tuple[str, str, dict[str, str], bytes]] = []
         self.api_answer: tuple[int, dict[str, str], bytes] = (200, {"Content-Type": "application/json"}, b"{}")
@@ -112,7 +113,8 @@ class FakeControlPlane:
     def answer(self, path: str, query: dict[str, str]) -> tuple[int, dict[str, Any]]:
         request = path.removeprefix("/proxy/api/v1/")
         if request == "moves":
-            return 404, {"msg": "no such route"}
+            peers = [f"127.0.0.1:{port}" for port in self.proxies if str(port) != query["port"]]
+            return 200, {"moves": {}, "again_in_s": 0.5, "peers": peers}
         self.asked.append((request, query))
         found = self.endpoints.get(query["endpointish"])
         if found is None:
@@ -175,7 +177,7 @@ class Front:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with opener.open(f"http://127.0.0.1:{self.http_port}/metrics", timeout=10) as answer:
             lines = answer.read().decode().splitlines()
-        return sum(float(line.rsplit(" ", 1)[1]) for line in lines if line.split("{")[0].split(" ")[0] == name)
+        return sum(float(line.rsplit(" ", 1)[1]) for line in lines if name in (line.split("{")[0], line.split(" ")[0]))
 
     def backends(self) -> int:
         """Sessions of clients at the server."""

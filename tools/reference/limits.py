@@ -22,6 +22,7 @@ from neon_services.control_plane.reconcile import removal
 from neon_services.control_plane.state import audit_log, backup_schedule, model, placement, users
 from neon_services.ground import http
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
+from neon_services.proxy import cancel
 from neon_services.proxy import main as proxy_main
 from neon_services.proxy.https import (
     api_forward,
@@ -33,7 +34,6 @@ from neon_services.proxy.https import (
     sql_session,
     websocket,
 )
-from neon_services.proxy.tcp import cancel
 from neon_services.safekeeper import disk_guard
 from neon_services.walproposer.config import MAX_SAFEKEEPERS
 from tools.reference.pages import codes, filled, table
@@ -115,7 +115,13 @@ def _connections() -> Rows:
     yield "Handshake of a client", f"`{default('handshake_timeout')}`", "The proxy disconnects.", "`--handshake-timeout`"
     yield "Cold start of an endpoint", f"`{default('wake_timeout')}`", "The client gets an error.", "`--wake-timeout`"
     rate = f"{cancel._RATE.count} in {_time(cancel._RATE.period_s)}"
-    yield f"Cancel requests per /{cancel._IPV4_GROUP_BITS} network (IPv6: /64)", rate, "The proxy drops them.", _FIXED
+    network = f"/{cancel._IPV4_GROUP_BITS} network (IPv6: /64)"
+    yield (
+        f"Cancel requests delivered for addresses without a session, per {network}",
+        rate,
+        "The proxy drops them.",
+        _FIXED,
+    )
 
 
 def _sql() -> Rows:

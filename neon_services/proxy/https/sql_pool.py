@@ -1,7 +1,8 @@
 """Sessions for SQL over HTTP, which wait a while for the next request of the same client.
 
 Invariants: a session is only used again with the same password, name and options, and nothing of its last user is left in it.
-One that is older than MAX_AGE_S is not, so that a changed password ends the use of the old one.
+Its backend ends before a request if that login would fail now (postgres_ext/neon/sessions/logins.c), and the request then gets
+a new session.
 """
 
 import asyncio

@@ -14,6 +14,7 @@ from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.net import keep_alive
 from neon_services.protocols import pgwire
 from neon_services.proxy import refusals
+from neon_services.proxy.cancel import Cancelling
 from neon_services.proxy.computes import Computes
 from neon_services.proxy.drain import GOODBYE, Drain
 from neon_services.proxy.https.cleartext import begin_session, greeting, read_password
@@ -64,7 +65,15 @@ class _Frames:
 class PostgresOverWebSocket:
     """The request handler."""
 
-    def __init__(self, zone: str, computes: Computes, handshake_timeout_s: float, drain: Drain | None = None) -> None:
+    def __init__(
+        self,
+        zone: str,
+        computes: Computes,
+        handshake_timeout_s: float,
+        drain: Drain | None = None,
+        cancelling: Cancelling | None = None,
+    ) -> None:
+        self._cancelling = cancelling or Cancelling()
         self._drain = drain or Drain()
         self._zone = zone
         self._computes = computes
@@ -110,7 +119,9 @@ class PostgresOverWebSocket:
                     raise ProtocolViolation(f"the startup packet has the invalid length {length}")
                 packet = head + await frames.read(length - 8)
                 if code == pgwire.CANCEL_REQUEST:
-                    if endpoint is not None:
+                    if endpoint is None:
+                        await self._cancelling.forward(address, packet)
+                    else:
                         await self._computes.cancel(endpoint, address, packet, pooled=asks_for_pooler(host))
                     return
                 if code >> 16 != 3:
@@ -124,11 +135,13 @@ class PostgresOverWebSocket:
             target = pooled_if_possible(target, host, startup)
             session, left = await begin_session(self._computes, target, address, startup, password)
             early.end()
+            ended = self._cancelling.session(address, session.compute)
             try:
                 await socket.send_bytes(greeting(session))
                 await _copy(socket, frames, session, self._drain)
             finally:
                 session.abort()
+                ended()
                 left()
         finally:
             leave()

@@ -17,6 +17,7 @@ from functools import partial
 
 from neon_services.ground.libraries import bind_native
 from neon_services.protocols import pgwire
+from neon_services.proxy.cancel import Cancelling
 from neon_services.proxy.computes import Computes
 from neon_services.proxy.control_plane import Compute
 from neon_services.proxy.metrics import DETACHED_SESSIONS, ENDED_SESSIONS, KEPT_SESSIONS, RESUMED_SESSIONS
@@ -24,7 +25,6 @@ from neon_services.proxy.naming import Startup, Target
 from neon_services.proxy.refusals import Refusal
 from neon_services.proxy.shared_answers import Unanswered
 from neon_services.proxy.tcp.backends import Backend
-from neon_services.proxy.tcp.cancel import Cancelling
 from neon_services.proxy.tcp.channel import Channel
 from neon_services.proxy.tcp.detached import DetachedSessions
 

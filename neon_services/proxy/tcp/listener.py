@@ -29,6 +29,7 @@ from neon_services.protocols import pgwire
 from neon_services.protocols.pgclient import Credential
 from neon_services.proxy import refusals
 from neon_services.proxy.accepting import Networks, accept_clients
+from neon_services.proxy.cancel import MAX_CANCEL_BYTES, Cancelling
 from neon_services.proxy.computes import Computes, Link, open_link
 from neon_services.proxy.control_plane import Compute
 from neon_services.proxy.drain import REASON, Drain
@@ -47,7 +48,6 @@ from neon_services.proxy.naming import (
 from neon_services.proxy.refusals import Refusal
 from neon_services.proxy.relay import LINGER_S
 from neon_services.proxy.tcp.backends import Backend, is_private, log_in
-from neon_services.proxy.tcp.cancel import Cancelling
 from neon_services.proxy.tcp.channel import GOODBYE_TIMEOUT_S as GOODBYE_TIMEOUT_S
 from neon_services.proxy.tcp.channel import Channel
 from neon_services.proxy.tcp.client_hello import read_hello, server_name
@@ -61,7 +61,6 @@ from neon_services.proxy.tcp.scram_login import authenticate, channel_binding
 log = logging.getLogger(__name__)
 
 _TLS_HANDSHAKE = 22  # the first byte of a client that begins with TLS at once
-_MAX_CANCEL_BYTES = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,19 +158,14 @@ class PostgresFront:
         """Until its session has ended."""
         client.setblocking(False)
         keep_alive(client)
-        try:
-            held.callback(self._computes.admit_client(address))
-        except Refusal as error:
-            _say_in_clear(client, error)  # a handshake for each would be what a flood wants
-            raise
         async with asyncio.timeout(self._timeout_s):
+            link, refusal = None, await self._admit(client, address, held)
             way = await self._negotiate(client, address)
             if way is None:
                 return None
             seen, host = (0, None) if way == "cleartext" else await _peek_host(client)
         endpoint = endpoint_of_host(host, self._zone)
-        link, refusal = None, None
-        if endpoint is not None and way == "requested" and not endpoint.startswith(BRANCH_PREFIX):
+        if refusal is None and endpoint is not None and way == "requested" and not endpoint.startswith(BRANCH_PREFIX):
             task = asyncio.current_task()
             assert task is not None
             try:
@@ -200,12 +194,26 @@ class PostgresFront:
             log.info("client %s: %s", address, error)
             await channel.say_last(_error(error))
 
+    async def _admit(self, client: socket.socket, address: str, held: ExitStack) -> Refusal | None:
+        """Raises Refusal, or returns it for a client beyond its limits, which may still cancel its statements."""
+        try:
+            held.callback(self._computes.admit_client(address))
+        except Refusal as error:
+            if self._cancelling.has_session(address) and (leave := self._computes.take_spare_place(address)):
+                held.callback(leave)
+                is_cancel = int.from_bytes((await peek(client, 8))[4:8], "big") == pgwire.CANCEL_REQUEST
+                if is_cancel or self._computes.allows_spare_handshake(address):
+                    return error
+            _say_in_clear(client, error)  # a handshake for each would be what a flood wants
+            raise
+        return None
+
     async def _negotiate(self, client: socket.socket, address: str) -> Literal["direct", "requested", "cleartext"] | None:
         """How the client comes to TLS, if at all; None when it wanted something else, which is done."""
         loop = asyncio.get_running_loop()
         while (first := await peek(client, 8))[0] != _TLS_HANDSHAKE:
             length, code = struct.unpack("!ii", first)
-            if code == pgwire.CANCEL_REQUEST and 8 < length <= _MAX_CANCEL_BYTES:
+            if code == pgwire.CANCEL_REQUEST and 8 < length <= MAX_CANCEL_BYTES:
                 await self._cancelling.forward(address, await _receive(client, length))
                 return None
             if length != 8 or code not in (pgwire.SSL_REQUEST, pgwire.GSSENC_REQUEST):

@@ -219,16 +219,20 @@ put_message(char type, const char *message, size_t length)
 	return 0;
 }
 
+bool
+neon_is_http_session(void)
+{
+	return !am_walsender && MyProcPort->application_name != NULL && strcmp(MyProcPort->application_name, NEON_HTTP_APPLICATION) == 0;
+}
+
 /* Sessions that no proxy keeps must not hold up the others. */
 static void
 end_unkept(void)
 {
-	bool		is_http = MyProcPort->application_name != NULL && strcmp(MyProcPort->application_name, NEON_HTTP_APPLICATION) == 0;
-
 	if (MyProcPort->raddr.addr.ss_family == AF_UNIX)
 		proc_exit(0);
 	ereport(FATAL,				/* by the code of an idle timeout, the proxy knows that it may repeat a request */
-			(errcode(is_http ? ERRCODE_IDLE_SESSION_TIMEOUT : ERRCODE_ADMIN_SHUTDOWN),
+			(errcode(neon_is_http_session() ? ERRCODE_IDLE_SESSION_TIMEOUT : ERRCODE_ADMIN_SHUTDOWN),
 			 errmsg("terminating connection due to administrator command")));
 }
 
@@ -272,8 +276,10 @@ before_read(void)
 	{
 		/* Now, because a client that draws the exchange out must not learn of a password that was set meanwhile. */
 		has_looked = true;
-		if ((MyProcPort->hba->auth_method == uaMD5 || MyProcPort->hba->auth_method == uaSCRAM) && requested_phase(MyProcPort, false))
-			neon_login_secret = get_role_password(MyProcPort->user_name, &detail);
+		if ((MyProcPort->hba->auth_method == uaMD5 || MyProcPort->hba->auth_method == uaSCRAM) &&
+			(requested_phase(MyProcPort, false) || neon_is_http_session()) &&
+			(neon_login_secret = get_role_password(MyProcPort->user_name, &detail)) != NULL)
+			neon_login_secret = MemoryContextStrdup(TopMemoryContext, neon_login_secret);
 	}
 }
 
@@ -285,6 +291,8 @@ after_read(const unsigned char *data, ssize_t length)
 
 	if (MyProc == NULL)
 		neon_forward_cancel((const char *) data, length);
+	else if (length > 0 && neon_is_http_session())
+		neon_check_request();
 	if (phase != SERVES || length <= 0)
 		return length;
 	for (uint64 at = Max(received, message_end); at < end; at = Max(at + 1, message_end))
@@ -350,7 +358,6 @@ begin_session(Port *port, int status)
 		previous_client_authentication(port, status);
 	if (status != STATUS_OK || requested == NULL || neon_login_secret == NULL)
 		return;
-	neon_login_secret = MemoryContextStrdup(TopMemoryContext, neon_login_secret);
 	if (port->ssl_in_use && strcmp(requested, "new-clear") == 0)
 		end_tls(port);
 	phase = strcmp(requested, "resume") == 0 ? AWAITS_SNAPSHOT : BEGINS;

@@ -3,7 +3,8 @@
  *		Whether a session's login would still succeed, and could give it the same role and settings.
  *
  * The next login decides that in any case.  A backend that leaves checks it too, because the endpoint
- * may then stay suspended, and a pool must learn of a dead session before it sends a request.
+ * may then stay suspended, and a pool must learn of a dead session before it sends a request.  A backend
+ * of SQL over HTTP checks it before each request, which the proxy takes for a login.
  */
 #include "sessions/sessions.h"
 
@@ -12,16 +13,21 @@
 #include "access/table.h"
 #include "access/xact.h"
 #include "catalog/pg_authid.h"
+#include "catalog/pg_database.h"
 #include "catalog/pg_db_role_setting.h"
 #include "common/hashfn.h"
 #include "libpq/crypt.h"
 #include "libpq/libpq-be.h"
 #include "miscadmin.h"
+#include "utils/acl.h"
 #include "utils/fmgroids.h"
 #include "utils/rel.h"
 #include "utils/syscache.h"
 
 const char *neon_login_secret = NULL;
+char	   *(*neon_find_verifier) (const char *role) = NULL;
+
+static bool awaits_request = true;
 
 static uint64
 digest_row(Relation catalog, Oid database, Oid role)
@@ -61,14 +67,33 @@ digest_defaults(void)
 	return digest;
 }
 
+/* The server also gives no password after VALID UNTIL. */
+static bool
+has_same_password(void)
+{
+	const char *detail;
+	const char *secret = neon_find_verifier ? neon_find_verifier(MyProcPort->user_name) : get_role_password(MyProcPort->user_name, &detail);
+
+	return secret != NULL && strcmp(secret, neon_login_secret) == 0;
+}
+
 static bool
 may_log_in(void)
 {
-	const char *detail;
-	const char *secret = get_role_password(MyProcPort->user_name, &detail);
-	HeapTuple	role = SearchSysCacheCopy1(AUTHOID, ObjectIdGetDatum(GetAuthenticatedUserId()));
+	Oid			user = GetAuthenticatedUserId();
+	HeapTuple	role_row = SearchSysCacheCopy1(AUTHOID, ObjectIdGetDatum(user));
+	HeapTuple	database_row = SearchSysCacheCopy1(DATABASEOID, ObjectIdGetDatum(MyDatabaseId));
+	Form_pg_authid role;
+	Form_pg_database database;
 
-	return secret != NULL && strcmp(secret, neon_login_secret) == 0 && role != NULL && ((Form_pg_authid) GETSTRUCT(role))->rolcanlogin;
+	if (role_row == NULL || database_row == NULL || (neon_login_secret != NULL && !has_same_password()))
+		return false;
+	role = (Form_pg_authid) GETSTRUCT(role_row);
+	database = (Form_pg_database) GETSTRUCT(database_row);
+	if (!role->rolcanlogin || !database->datallowconn)
+		return false;
+	return role->rolsuper ||
+		(role->rolconnlimit != 0 && database->datconnlimit != 0 && pg_database_aclcheck(MyDatabaseId, user, ACL_CONNECT) == ACLCHECK_OK);
 }
 
 /* In a transaction of its own, so that the abort cleans up after any error of a setting's check. */
@@ -105,23 +130,57 @@ may_restore_settings(void)
 }
 
 /* Between transactions.  The first call notes the defaults, so it must precede the first statement. */
-uint8
-neon_find_login_obstacle(bool leaves)
+static uint8
+find_changed_login(bool checks)
 {
 	static uint64 defaults;
 	static bool is_known = false;
 	MemoryContext context = CurrentMemoryContext;
 	uint8		obstacle = NO_OBSTACLE;
 
-	if (is_known && !leaves)
+	if (is_known && !checks)
 		return NO_OBSTACLE;
 	StartTransactionCommand();
 	if (!is_known)
 		defaults = digest_defaults();
 	is_known = true;
-	if (leaves)
+	if (checks)
 		obstacle = !may_log_in() ? OBSTACLE_LOGIN : digest_defaults() != defaults ? OBSTACLE_OTHER_DEFAULTS : NO_OBSTACLE;
 	CommitTransactionCommand();
 	MemoryContextSwitchTo(context);
+	return obstacle;
+}
+
+uint8
+neon_find_login_obstacle(bool leaves)
+{
+	uint8		obstacle = find_changed_login(leaves);
+
 	return leaves && obstacle == NO_OBSTACLE && !may_restore_settings() ? OBSTACLE_STATE : obstacle;
+}
+
+/* After DISCARD ALL, with which the proxy puts a session into its pool. */
+void
+neon_await_request(void)
+{
+	awaits_request = true;
+}
+
+/* Bytes have come for a backend of SQL over HTTP.  After the error of an idle timeout, the proxy repeats them with a new login. */
+void
+neon_check_request(void)
+{
+	sigjmp_buf *handler = PG_exception_stack;
+
+	if (!awaits_request || !IsNormalProcessingMode() || IsTransactionOrTransactionBlock())
+		return;
+	awaits_request = false;
+	PG_exception_stack = NULL;	/* an error is fatal */
+	HOLD_CANCEL_INTERRUPTS();
+	if (find_changed_login(true) != NO_OBSTACLE)
+		ereport(FATAL,
+				(errcode(ERRCODE_IDLE_SESSION_TIMEOUT),
+				 errmsg("terminating pooled connection because its role or database has changed")));
+	RESUME_CANCEL_INTERRUPTS();
+	PG_exception_stack = handler;
 }

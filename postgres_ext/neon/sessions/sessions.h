@@ -36,6 +36,7 @@ enum
 };
 
 extern void neon_keep_sessions(void);
+extern bool neon_is_http_session(void);
 extern bool neon_run_drain_statement(const Node *statement);
 
 /* ---- cancel_keys.c */
@@ -61,7 +62,10 @@ extern void neon_restore_unlogged(StringInfo in);
 
 /* ---- logins.c */
 extern const char *neon_login_secret;	/* what the server has checked the password with */
+extern char *(*neon_find_verifier) (const char *role);	/* set if passwords do not come from pg_authid */
 extern uint8 neon_find_login_obstacle(bool leaves);
+extern void neon_await_request(void);
+extern void neon_check_request(void);
 
 /* ---- libraries.c */
 extern bool neon_has_stateful_library;

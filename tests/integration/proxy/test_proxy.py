@@ -1,5 +1,6 @@
 """Postgres clients through the proxy: real psql and libpq, a real server with TLS."""
 
+import contextlib
 import signal
 import socket
 import ssl
@@ -29,6 +30,7 @@ from tests.support.proxy_support import (
     another_proxy,
     running_front,
 )
+from tests.support.wire import Wire
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -259,12 +261,94 @@ def test_newer_clients_cancel_inside_tls(front: Front, options: dict[str, str]) 
         assert by_address == (1 if "sslsni" in options else 0), "a name is better than an address"
 
 
-def test_cancel_requests_of_others_go_nowhere(front: Front) -> None:
-    """From an address without a session here, or with too many requests, nothing reaches a compute."""
-    packet = struct.pack("!iiii", 16, pgwire.CANCEL_REQUEST, 1, 2)
-    with socket.create_connection(("127.0.0.1", front.port), source_address=("127.0.0.2", 0)) as other:
-        other.sendall(packet)
-        assert other.recv(1) == b""
+def sleeping(front: Front, count: int, endpoint: str = ENDPOINT) -> list[psycopg.Connection]:
+    sessions = [psycopg.connect(front.connstr(endpoint), autocommit=True) for _ in range(count)]
+    for session in sessions:
+        session.pgconn.send_query(b"select pg_sleep(20)")
+        session.pgconn.flush()
+    running = "select count(*) from pg_stat_activity where query = 'select pg_sleep(20)' and wait_event = 'PgSleep'"
+    wait_until(lambda: front.server.query(running) == [(count,)], "the queries to run")
+    return sessions
+
+
+def outcomes(sessions: list[psycopg.Connection]) -> set[bytes | None]:
+    """The SQLSTATEs of their queries."""
+    states = {session.pgconn.get_result().error_field(ord("C")) for session in sessions}
+    for session in sessions:
+        session.close()
+    return states
+
+
+def send_cancel(port: int, packet: bytes, source: str = "127.0.0.1") -> None:
+    with socket.create_connection(("127.0.0.1", port), source_address=(source, 0)) as client:
+        client.sendall(packet)
+        assert client.recv(1) == b""
+
+
+def test_every_cancel_request_of_a_burst_is_delivered(front: Front) -> None:
+    sessions = sleeping(front, 70)
+    for key in range(100):
+        send_cancel(front.port, struct.pack("!iiii", 16, pgwire.CANCEL_REQUEST, sessions[0].info.backend_pid, key))
+    for session in sessions:
+        session.pgconn.get_cancel().cancel()
+    assert outcomes(sessions) == {b"57014"}
+
+
+@pytest.mark.parametrize("with_tls", [False, True])
+@pytest.mark.parametrize("limit", ["--client-max-connections", "--endpoint-max-sessions"])
+def test_a_client_at_its_limits_can_cancel(front: Front, limit: str, with_tls: bool) -> None:
+    with another_proxy(front, [front.plane.port], limit, "3") as limited:
+        sessions = sleeping(limited, 3)
+        assert "Too many connections" in limited.psql("select 1")
+        for session in sessions:
+            session.cancel_safe() if with_tls else session.pgconn.get_cancel().cancel()
+        assert outcomes(sessions) == {b"57014"}
+
+
+def start_sleeping(front: Front, session: Wire, seconds: float) -> bytes:
+    """Returns the request that cancels the query."""
+    session.send(f"select pg_sleep({seconds})")
+    running = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"
+    wait_until(lambda: front.server.query(running) == [(1,)], "the query to run")
+    return struct.pack("!ii", 16, pgwire.CANCEL_REQUEST) + session.login[b"K"]
+
+
+def test_another_proxy_passes_a_cancel_request_on(front: Front) -> None:
+    front.plane.proxies = [front.http_port, free_port()]  # the second one is down
+    try:
+        with another_proxy(front, [front.plane.port]) as other, Wire(front.connstr()) as session:
+            assert other.psql("select 1") == "1"
+            send_cancel(other.port, start_sleeping(front, session, 20))
+            assert ("E", "57014") in session.answer()
+    finally:
+        front.plane.proxies = []
+
+
+@pytest.mark.parametrize(("allowed_ips", "is_cancelled"), [([], True), (["127.0.0.1"], False)])
+def test_a_cancel_request_may_come_from_any_allowed_address(front: Front, allowed_ips: list[str], is_cancelled: bool) -> None:
+    front.plane.endpoints[endpoint := f"ep-behind-nat-{len(allowed_ips)}"] = FakeEndpoint(front.server.port, 200, allowed_ips)
+    with Wire(front.connstr(endpoint)) as session:
+        send_cancel(front.port, start_sleeping(front, session, 20 if is_cancelled else 2), source="127.0.1.2")
+        assert (("E", "57014") in session.answer()) == is_cancelled
+
+
+def test_only_addresses_without_a_session_have_a_limit_for_cancel_requests(front: Front) -> None:
+    guess = struct.pack("!iiii", 16, pgwire.CANCEL_REQUEST, 1, 2)
+    with another_proxy(front, [front.plane.port], "--client-rps-limit", "10000@1s") as other, contextlib.ExitStack() as stack:
+        for number in range(20):
+            front.plane.endpoints[f"ep-many-{number}"] = FakeEndpoint(front.server.port)
+            session = stack.enter_context(Wire(other.connstr(f"ep-many-{number}")))
+        for _ in range(60):
+            send_cancel(other.port, guess, source="127.0.1.2")
+        assert other.metric('proxy_cancellation_requests_total{kind="limited"}') > 0
+        send_cancel(other.port, start_sleeping(front, session, 20))
+        assert ("E", "57014") in session.answer()
+
+
+def test_libpq_tries_the_next_host_after_an_endpoint_that_cannot_serve(front: Front) -> None:
+    front.plane.endpoints["ep-over-quota"] = FakeEndpoint(front.server.port, status=422)
+    hosts = ",".join(f"{endpoint}.{ZONE}" for endpoint in ("ep-deleted", "ep-over-quota", ENDPOINT))
+    assert front.psql("select 1", host=hosts, hostaddr="127.0.0.1,127.0.0.1,127.0.0.1") == "1"
 
 
 # -- clients and computes that do not behave

@@ -256,7 +256,7 @@ async def test_the_drivers_address_parameter_names_the_endpoint_when_the_host_do
 async def test_what_goes_wrong_in_frames(front: Front, web: aiohttp.ClientSession) -> None:
     for endpoint, password, sqlstate, words in (
         (ENDPOINT, "wrong", "28P01", "password authentication failed"),
-        ("ep-nowhere", PASSWORD, "XX000", "endpoint cannot be found"),
+        ("ep-nowhere", PASSWORD, "57P03", "endpoint cannot be found"),
     ):
         async with web.ws_connect(f"https://{endpoint}.{ZONE}:{front.https_port}/v2") as client:
             await client.send_bytes(early(password))

@@ -1,9 +1,13 @@
-"""Sessions that wait in the pool of SQL over HTTP block no statement about their database."""
+"""Sessions that wait in the pool of SQL over HTTP block no statement about their database, and outlive no login."""
 
 import json
+import re
+import secrets
 import ssl
+import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import psycopg
 import pytest
@@ -25,8 +29,9 @@ def http(whole, project):
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
     uri = project.uri()
 
-    def ask(database, query):
-        headers = {"Neon-Connection-String": uri.replace("/neondb?", f"/{database}?")}
+    def ask(database, query, login=None):
+        address = uri if login is None else f"postgresql://{login}@{uri.partition('@')[2]}"
+        headers = {"Neon-Connection-String": address.replace("/neondb?", f"/{database}?")}
         request = urllib.request.Request(
             f"https://127.0.0.1:{whole.https_port}/sql", json.dumps({"query": query}).encode(), headers
         )
@@ -78,3 +83,36 @@ def test_requests_that_cross_the_end_of_their_session_run_once(project, http):
             other.execute("select pg_sleep(0.01)")
     assert [len(insert.result()) for insert in inserts] == [100, 100]
     assert http("raced", "select count(*)::int from t") == [{"count": 200}]
+
+
+@pytest.mark.parametrize(
+    ("change", "refusal"),
+    [
+        ("alter role {} password 'another long password'", "password authentication failed"),
+        ("alter role {} password null", "password authentication failed"),
+        ("alter role {} valid until '2001-01-01'", "password authentication failed"),
+        ("alter role {} nologin", "(not permitted to log in|authentication failed)"),
+        ("alter role {} connection limit 0", "too many connections"),
+        ("alter role {} rename to former_name", "password authentication failed"),
+        ("revoke connect on database {} from public", "permission denied for database"),
+        ("alter database {} allow_connections false", "not currently accepting connections"),
+    ],
+)
+def test_a_pooled_session_serves_no_request_whose_login_would_fail(project, http, change, refusal):
+    name = f"tenant_{secrets.token_hex(4)}"
+    project.query(f"create role {name} login password 'first-long-password'")
+    project.query(f"create database {name}")
+    ask = partial(http, name, login=f"{name}:first-long-password")
+    assert ask("select pg_backend_pid()") == ask("select pg_backend_pid()")
+    project.query(change.format(name))
+    with pytest.raises(urllib.error.HTTPError) as failure:
+        ask("select from missing_table")
+    with failure.value as answer:
+        assert re.search(refusal, json.load(answer)["message"])
+
+
+def test_a_request_has_the_settings_that_a_login_would_have(project, http):
+    project.query("create database frozen")
+    assert http("frozen", "show transaction_read_only") == [{"transaction_read_only": "off"}]
+    project.query("alter database frozen set default_transaction_read_only = on")
+    assert http("frozen", "show transaction_read_only") == [{"transaction_read_only": "on"}]

@@ -244,6 +244,6 @@ def test_three_servers_that_each_run_everything(topology: ModuleType, problems: 
     for host in hosts:
         others = sorted(address for name, address in addresses.items() if name != host)
         rules = {rule["port"]: rule["sources"] for rule in topology.firewall_rules(groups, hostvars, host) if rule["sources"]}
-        assert rules == dict.fromkeys((50051, 5454, 7676, 6400, 9898, 1234, 3079, "55500-64500"), others)
+        assert rules == dict.fromkeys((50051, 5454, 7676, 6400, 9898, 1234, 3079, "55500-64500", 7001), others)
         assert topology.client_ports(groups, hostvars, host) == [443, 5432]
         assert len(set(topology.units(groups, hostvars, [host]))) == 6
