@@ -239,12 +239,12 @@ class Agent:
                 raise ApiError(400, "an upgrade needs a fixed LSN, and an id that no endpoint has")
             await job.run(wanted, pg_version)
 
-    async def copy(self, job_id: str, wanted: Wanted) -> None:
+    async def copy(self, job_id: str, wanted: Wanted) -> str | None:
         """See ``Upgrade.copy``."""
         with self._use(job_id, Upgrade) as job:
             if not isinstance(job, Upgrade) or not wanted.is_copy:
                 raise ApiError(400, "a copy needs spec.copy, and an id that no endpoint has")
-            await job.copy(wanted)
+            return await job.copy(wanted)
 
     async def follow(self, endpoint_id: str, wanted: Wanted, request: dict[str, Any]) -> Report:
         """Pass an order to a follower's job, or to a running endpoint."""

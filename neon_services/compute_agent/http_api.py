@@ -192,8 +192,9 @@ class HttpApi:
         return web.Response(body=status, content_type="application/json")
 
     async def _copy(self, request: web.Request) -> web.Response:
-        await self._agent.copy(request.match_info["endpoint_id"], parse_wanted(await read_json_object(request)))
-        return json_response(None)
+        wanted = parse_wanted(await read_json_object(request))
+        columns = await self._agent.copy(request.match_info["endpoint_id"], wanted)
+        return json_response(columns if wanted.config["spec"]["copy"].get("reports_columns") else None)
 
     async def _follow(self, request: web.Request) -> web.Response:
         body = await read_json_object(request)

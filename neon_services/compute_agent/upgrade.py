@@ -10,7 +10,7 @@ from neon_services.ground.http import ApiError
 from neon_services.protocols import branch_copy
 from neon_services.protocols.major_upgrade import OUTCOME_FILE, TIMEOUT_S, Outcome
 
-_OUTCOME_BYTES = 1 << 16
+_OUTCOME_BYTES = 1 << 20
 
 
 class Upgrade(Endpoint):
@@ -22,11 +22,11 @@ class Upgrade(Endpoint):
         """Return when the new timeline is stored. Raises ApiError, ComputeFailed, OSError."""
         await self._run("upgrade", wanted, TIMEOUT_S, "--upgrade-pgbin", str(self._postgres(pg_version)))
 
-    async def copy(self, wanted: Wanted) -> None:
-        """The same for the timeline of a schema-only or masked branch."""
-        await self._run("copy", wanted, branch_copy.TIMEOUT_S)
+    async def copy(self, wanted: Wanted) -> str | None:
+        """The same for the timeline of a schema-only or masked branch; ``Outcome.columns``."""
+        return (await self._run("copy", wanted, branch_copy.TIMEOUT_S)).columns
 
-    async def _run(self, what: str, wanted: Wanted, timeout_s: float, *options: str) -> None:
+    async def _run(self, what: str, wanted: Wanted, timeout_s: float, *options: str) -> Outcome:
         async with self._lock:
             try:
                 job = await self._launch(wanted, *options)
@@ -37,6 +37,7 @@ class Upgrade(Endpoint):
                 await asyncio.shield(self._end())
         if outcome.problem:
             raise ApiError(422 if outcome.is_objection else 503, outcome.problem)
+        return outcome
 
     async def _launch(self, wanted: Wanted, *options: str) -> Compute:
         postgres, launcher = self._postgres(wanted.pg_version), self._place.launcher

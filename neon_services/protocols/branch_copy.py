@@ -8,6 +8,7 @@ from neon_services.ground.validation import about
 
 TIMEOUT_S = 12 * 3600.0  #: of one copy
 ANY = "*"
+COLUMNS_BYTES_MAX = 512 << 10  #: of the digests of the columns that wildcards cover
 
 _Text = Annotated[str, msgspec.Meta(max_length=10_000, pattern=r"\A[^\x00]*\Z")]
 
@@ -37,3 +38,4 @@ class CopyOrder(msgspec.Struct, frozen=True):
     source: dict[str, Any]  #: the specification of a primary on a disposable branch of the parent
     rules: list[Rule] | None = None  #: None: copy no rows
     approved_columns: str | None = None  #: digests of those that a wildcard may keep; None: all
+    reports_columns: bool = False  #: the agent answers with their digests, which an earlier control plane would refuse

@@ -36,6 +36,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
     problem: str = ""
     is_objection: bool = False  #: another attempt would fail, too
+    columns: str | None = None  #: of a masked copy with a wildcard: digests of the source's columns
 
     def encode(self) -> bytes:
         """The content of ``OUTCOME_FILE``."""

@@ -15,10 +15,8 @@ _IN_FILES = "SELECT lower(name), setting FROM pg_file_settings WHERE error IS NU
 #: pg_settings lacks the settings of an application, and those of an extension whose library is not loaded.
 _MENTIONED = r"""
 SELECT name, current_setting(name, true) FROM (
-    SELECT lower(found[1]) FROM (
-        SELECT CASE WHEN prosqlbody IS NULL THEN prosrc ELSE pg_get_function_sqlbody(oid) END FROM pg_proc WHERE oid >= 16384
-        UNION ALL SELECT concat(qual, with_check) FROM pg_policies
-    ) AS code(body), regexp_matches(body, 'current_setting\s*\(\s*''(\w+\.[\w.]+)''', 'gi') found
+    SELECT lower(found[1]) FROM pg_proc, regexp_matches(prosrc, 'current_setting\s*\(\s*''(\w+\.[\w.]+)''', 'gi') found
+    WHERE oid >= 16384
     UNION SELECT unnest('{pg_trgm.similarity_threshold,pg_trgm.word_similarity_threshold,plpgsql.variable_conflict,
         pg_trgm.strict_word_similarity_threshold,hnsw.ef_search,hnsw.iterative_scan,ivfflat.probes}'::text[])
     EXCEPT SELECT lower(split_part(unnest(setconfig), '=', 1)) FROM pg_db_role_setting

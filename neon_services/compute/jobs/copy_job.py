@@ -41,7 +41,7 @@ async def run_copy(options: ComputeOptions, spec: ComputeSpec, order: CopyOrder)
     outcome = Outcome()
     try:
         ends = [Clients(await node.serving(), Path(options.pgbin).parent, options.privileged_role) for node in (source, target)]
-        await copy_cluster(ends[0], ends[1], order.rules, order.approved_columns)
+        outcome = Outcome(columns=await copy_cluster(ends[0], ends[1], order.rules, order.approved_columns))
         if await target.end("fast") or target.final_lsn is None:
             raise NeonError("the copy's compute did not stop cleanly: try again")
     except (NeonError, OSError, psycopg.Error) as error:

@@ -14,10 +14,8 @@ from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Project, Refused, State
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
-from neon_services.protocols.branch_copy import ANY, Rule
+from neon_services.protocols.branch_copy import ANY, COLUMNS_BYTES_MAX, Rule
 from neon_services.protocols.row_history import Order
-
-_COLUMNS_BYTES_MAX = 512 << 10
 
 
 class MaskedBranchBody(msgspec.Struct):
@@ -159,7 +157,7 @@ class ApprovalHandlers:
             job = await jobs.status(job["id"])
         if job["state"] == "failed":
             raise Refused(503, f"nothing was approved, because the columns cannot be read now: {job['error']}")
-        if len(columns := str(job["result"]["columns"])) > _COLUMNS_BYTES_MAX:
+        if len(columns := str(job["result"]["columns"])) > COLUMNS_BYTES_MAX:
             raise Refused(422, "a wildcard can be approved for about 40,000 columns, and the branch has more")
         return columns
 

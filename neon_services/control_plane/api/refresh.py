@@ -3,7 +3,8 @@
 The new copy is made as a branch of its own. The decision that completes it gives its timeline to the old branch, so a failure
 changes nothing. Children go on from the old timeline.
 
-Invariant: a protected branch gives no column that an owner has not approved or named, unless the request has the wildcard.
+Invariants: a wildcard keeps only the columns that existed when it was given. A protected branch gives no column that an owner
+has not approved or named, unless the request has the wildcard.
 """
 
 import asyncio
@@ -76,7 +77,12 @@ def _masking(project: Project, branch_id: str, rules: list[Rule], *, is_unattend
             raise Refused(422, f"the rules of {branch.name} could copy new columns of its protected source unseen: {fix}")
         if is_unattended and not branch.refresh_was_allowed:
             raise Refused(403, f"{source.name} is protected: ask an owner to set the schedule")
-    return Masking(own)
+    if rules or not any(ANY in rule.path for rule in own or ()):
+        return Masking(own)
+    if root.covered_columns is None:
+        fix = "review the source's columns, and refresh it with masking_rules"
+        raise Refused(422, f"it is unknown which columns existed when the wildcards of {branch.name} were given: {fix}")
+    return Masking(own, covered_columns=root.covered_columns)
 
 
 class RefreshHandlers:

@@ -33,6 +33,7 @@ _running: set[asyncio.Task[None]] = set()  # the event loop keeps only weak refe
 class Masking(Struct):
     rules: list[Rule] | None  #: None: schema-only
     approved_columns: str | None = None  #: with the approved rules
+    covered_columns: str | None = None  #: with rules that were given earlier
     refreshes: str = ""
     #: For that: of the finished copy's ID and catalog, the change of a draft that takes the place of ending the filling.
     prepare: Callable[[str, Catalog], Awaitable[Callable[[Project], None]]] | None = None
@@ -91,7 +92,8 @@ class RootCopy:
         )
         try:
             prepare = self._masking.prepare and partial(self._masking.prepare, self._branch_id, self._catalog)
-            await work.run(self._source, self._like, self._masking.approved_columns, prepare)
+            approved, covered = self._masking.approved_columns, self._masking.covered_columns
+            await work.run(self._source, self._like, covered if approved is None else approved, prepare)
         except NodeError as error:
             await self._delete(error.reason, 503 if error.may_pass else 422)
         except NeonError as error:

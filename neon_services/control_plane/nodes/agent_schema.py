@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from neon_services.protocols import links, row_history
+from neon_services.protocols.branch_copy import COLUMNS_BYTES_MAX
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import REPORT_BYTES_MAX, CollationReport
 from neon_services.protocols.differences import CURSOR_PATTERN
@@ -70,7 +71,7 @@ _ANSWERS = {
     "libraries": _with_field("libraries", dict[str, str]),
     "check_settings": _with_field("need_restart", list[str]),
     "fence": None,
-    "copy": None,
+    "copy": Annotated[str, Meta(max_length=COLUMNS_BYTES_MAX)] | None,
     "history": row_history.Status,
     "follow": Report,
     "upgrade": None,

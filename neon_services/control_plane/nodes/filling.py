@@ -64,12 +64,12 @@ class FillingWork:
         host = await self._choose_host(state, project.timeline_major(branch.timeline))
         await self.timelines.create(state, project, source.timeline)
         missing = await self.timelines.create(state, project, branch.timeline)
-        order = CopyOrder(self._spec(source, like), project.timelines[branch.timeline].masking_rules, approved_columns)
+        order = CopyOrder(self._spec(source, like), project.timelines[branch.timeline].masking_rules, approved_columns, True)
         spec = self._spec(replace(branch, takeover=None), like) | {"copy": msgspec.to_builtins(order)}
         url = f"{state.compute_hosts[host].url}/v1/endpoint/{filling.job_id}/copy"
         try:
             body = make_request(project, like, spec)
-            await self.nodes.call_agent(host, "POST", url, body, timeout_s=TIMEOUT_S + 60)
+            columns = await self.nodes.call_agent(host, "POST", url, body, timeout_s=TIMEOUT_S + 60)
         except NodeError as error:
             if error.status == 404:
                 raise Refused(501, f"compute host {host} runs an earlier release: run site.yml") from error
@@ -81,6 +81,7 @@ class FillingWork:
             project, branch, _ = self._find(draft)
             made = project.timelines[branch.timeline]
             made.ready, made.safekeepers_missing, made.first_lsn = True, missing, end
+            made.covered_columns = columns if approved_columns is None else approved_columns
             branch.updated_at = time.time()
             finish(project)
 

@@ -51,6 +51,7 @@ def forget_ancestor(state: State, project_id: str, timeline_id: str, generation:
         if root := project.copied_root(timeline_id):
             timeline.is_copy, timeline.masking_rules = True, root.masking_rules
             timeline.is_approved, timeline.lineage = root.is_approved, root.lineage
+            timeline.covered_columns = root.covered_columns
         timeline.ancestor = ""
 
 

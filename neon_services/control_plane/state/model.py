@@ -115,6 +115,7 @@ class Timeline(_Part):
     is_copy: bool = False  # the root of a schema-only or masked branch
     masking_rules: list[Rule] | None = None  # of such a root; None: schema-only
     is_approved: bool = False  # those rules were the approved ones
+    covered_columns: str | None = None  # digests of those that existed when the wildcards of these rules were given
     lineage: str = ""  # the same for all roots that refreshes have given one branch
 
 

@@ -79,7 +79,7 @@ def test_the_servers_settings_are_found_behind_those_of_the_role(source):
     found = read(source, read_settings, "mover")
     expected = {"search_path": "v2, public", "timezone": "Asia/Tokyo", "app.region": "eu", "app.unnamed": "1"}
     assert expected.items() <= found.items() and not {"app.own", "bytea_output"} & found.keys()
-    source.sql("create function region() returns text return current_setting('app.region')")
+    source.sql("create function region() returns text language sql as $$select current_setting('app.region')$$")
     assert read(source, read_settings, "app")["app.region"] == "eu"
 
 

@@ -76,6 +76,31 @@ def test_staging_is_refreshed_in_place_and_only_with_approved_columns(team):
     assert "refresh_error" not in team.api("GET", team.of(staging))["branch"]
 
 
+def test_a_wildcard_covers_only_the_columns_that_existed_when_it_was_given(team):
+    team.api("PATCH", team.of(), {"branch": {"protected": False, "owners_only": False}})
+    key = team.whole.control.key
+    refresh = f"{team.of(staging := staging_of(team, key, masking_rules=_RULES))}/anonymize"
+    team.sql("create table t_2 partition of t default", "insert into t values (2, 'b')")
+    call(team, key, "POST", refresh)
+    team.sql("alter table t add pin text default 'real'", "create table spare as select email from t")
+    call(team, key, "PUT", f"{team.of(staging)}/refresh_schedule", {"interval_seconds": 3600})
+    make_due(team, staging)
+    error = wait_until(lambda: team.api("GET", team.of(staging))["branch"].get("refresh_error"), "the failure", 120)
+    assert "neondb.public.spare.email, neondb.public.t_1.pin" in error
+    assert team.query("select * from t order by i", staging) == [(1, None), (2, None)]
+    team.sql("drop table spare")
+    call(team, key, "POST", refresh, {"masking_rules": _RULES})
+    call(team, key, "POST", refresh)
+    assert team.query("select distinct pin from t", staging) == [("real",)]
+
+    def as_an_earlier_release_stored_it(state):
+        project = state.project(team.id)
+        project.timelines[project.branch(staging).timeline].covered_columns = None
+
+    team.whole.decide(as_an_earlier_release_stored_it)
+    assert "refresh it with masking_rules" in team.refused("POST", refresh)[1]
+
+
 def test_what_a_developer_may_do_depends_on_the_approval(team):
     staging, developer = staging_of(team, team.whole.control.key, masking_rules=_RULES), key_of(team, role="developer")
     schema_only = f"{team.path}/branches", {"branch": {"init_source": "schema-only"}}

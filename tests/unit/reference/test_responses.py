@@ -299,7 +299,7 @@ def complete_the_models(monkeypatch):
     def handle(host, method, path, body):
         if path[-1] == "history":
             return finished_job(path, body)
-        return None if path[-1] == "copy" else answers.get(path[-1]) or modelled(host, method, path, body)
+        return "" if path[-1] == "copy" else answers.get(path[-1]) or modelled(host, method, path, body)
 
     monkeypatch.setattr(ComputeHost, "handle", handle)
     monkeypatch.setattr(Roles, "stored", lambda roles: stored(roles) | {"databases": databases})

@@ -21,8 +21,8 @@ _IS_COPIED = "datname <> 'template0' AND datconnlimit <> -2"
 
 async def copy_cluster(
     source: Clients, target: Clients, rules: Sequence[Rule] | None, approved_columns: str | None = None
-) -> None:
-    """Without ``rules``, no rows. Raises CopyRefused, psycopg.Error."""
+) -> str | None:
+    """Without ``rules``, no rows. Returns ``Rows.covered_columns``. Raises CopyRefused, psycopg.Error."""
     rows = None if rules is None else Rows(source, target, rules, approved_columns)
     async with await source.server.connect() as admin:
         opening = f"UPDATE pg_database SET datallowconn = true WHERE {_IS_COPIED} AND NOT datallowconn RETURNING datname"
@@ -49,6 +49,7 @@ async def copy_cluster(
             await execute(admin, "ALTER DATABASE {} ALLOW_CONNECTIONS false", database)
         await execute(admin, "DROP ROLE {}", target.role)
         await admin.execute("CHECKPOINT")  # the shutdown has a time limit
+    return None if rows is None else rows.covered_columns
 
 
 async def _read_roles(source: Clients, admin: Session) -> bytes:

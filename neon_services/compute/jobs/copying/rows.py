@@ -16,9 +16,9 @@ from psycopg import sql
 from neon_services.compute.jobs.copying.clients import Clients, CopyRefused, condition_name
 from neon_services.compute.jobs.copying.functions import KEY_SETTING, definitions
 from neon_services.compute.jobs.copying.routines import IS_HARMLESS
-from neon_services.compute.jobs.copying.rules import Column, Path, assign_rules
+from neon_services.compute.jobs.copying.rules import Column, Path, assign_rules, digests
 from neon_services.compute.sessions import Server, Session, column, execute
-from neon_services.protocols.branch_copy import Rule
+from neon_services.protocols.branch_copy import ANY, COLUMNS_BYTES_MAX, Rule
 
 _COPIED = """
 WITH RECURSIVE copied AS (
@@ -76,7 +76,8 @@ class Rows:
     """Those of all databases, with one key."""
 
     def __init__(self, source: Clients, target: Clients, rules: Sequence[Rule], approved_columns: str | None = None) -> None:
-        self._approved_columns = approved_columns
+        #: Digests of the columns that the wildcards may keep: those that were approved, or else those that exist now.
+        self.covered_columns = approved_columns
         self._source, self._target, self._rules = source, target, rules
         self._masked = {rule.path: rule for rule in rules if not rule.keep}
         self._options = f"{_READING} -c {KEY_SETTING}={secrets.token_hex(16)}"
@@ -89,7 +90,11 @@ class Rows:
         ``databases``: the settings of each.
         """
         columns = [column for database in databases for column in await columns_of(self._source.server, database)]
-        assigned = assign_rules(self._rules, columns, self._approved_columns)
+        assigned = assign_rules(self._rules, columns, self.covered_columns)
+        if self.covered_columns is None and any(ANY in rule.path for rule in self._rules):
+            self.covered_columns = digests(columns)
+            if len(self.covered_columns) > COLUMNS_BYTES_MAX:
+                self.covered_columns = None  # too many for the control plane's log, so each refresh needs the rules again
         for path, rule in assigned.items():
             self._expressions[path[:3]][path[3]] = sql.Identifier(path[3]) if rule.keep else _expression(rule)
         for one in columns:

@@ -55,9 +55,8 @@ def assign_rules(rules: Sequence[Rule], columns: Sequence[Column], approved_colu
         approved = set(approved_columns.split())
         kept = (column for column, rule in found if rule and ANY in rule.path and not column.is_generated)
         newer = (column.path for column in kept if approved.isdisjoint(map(_digest, (column.path, *column.inherits))))
-        _refuse(
-            newer, "the approval of the rules does not cover these columns", "ask an owner to review them and approve again"
-        )
+        fix = "review them, then refresh the branch with masking_rules, or have an owner approve the rules again"
+        _refuse(newer, "a wildcard does not cover these columns, which are newer than it is", fix)
     return {column.path: rule for column, rule in found if rule and not column.is_generated}
 
 
