@@ -107,6 +107,7 @@ class Sources(contextlib.ExitStack):
     def managed(self, *statements, **settings):
         """For logical replication: mover is a member of app, which owns the database and runs the statements."""
         made = self.primary(wal_level="logical", **settings)
+        made.sql(SOURCE_GRANT.replace("GRANT", "REVOKE").replace("TO ROLE", "FROM mover"))  # no customer can grant these
         made.sql("create role app", "create role reader login", "grant app to mover", "alter database shop owner to app")
         made.sql("alter table orders owner to app", "set role app", *statements)
         return made

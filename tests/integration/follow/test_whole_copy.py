@@ -8,6 +8,7 @@ import json
 import psycopg
 import pytest
 
+from neon_services.protocols.follow import SOURCE_GRANT
 from tests.support.backup_support import admin_shell
 from tests.support.follow_support import PASSWORD, Follows, Refusal
 from tests.waiting import wait_until
@@ -79,6 +80,7 @@ update pg_collation set collversion = '1.2' where collname = 'de-x-icu'
 @pytest.fixture
 def source(sources):
     made = sources.managed(**SETTINGS)
+    made.sql(SOURCE_GRANT.replace("ROLE", "mover"))
     with made.connect("shop") as session:
         session.execute("set role app")
         for statement in DATA.split(";\n"):
