@@ -26,6 +26,7 @@ from neon_services.pageserver.layers import merge
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment, local_copies, run_to_end
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.rows import Rows
+from neon_services.pageserver.remote.collected import collected_note
 from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
 from neon_services.pageserver.timeline.page_images import make_images
 from neon_services.pageserver.timeline.timeline import Timeline
@@ -85,6 +86,8 @@ async def _forget(timeline: Timeline, horizon_bytes: int) -> list[Layer]:
     layer_map, find = timeline.layer_map, books_of(timeline).garbage.find
     cutoff = timeline.retention.cutoff_lsn
     removed = await run_to_end(layer_map.environment.writers, find, layer_map.view, layer_map.listing, cutoff, kept)
+    if removed:
+        timeline.note_in_index(collected_note(cutoff, kept))
     for first in range(0, len(removed), _REMOVED_AT_ONCE):  # oldest first, so that a crash leaves no gap in level 0
         await timeline.verify_and_replace(remove=removed[first : first + _REMOVED_AT_ONCE])
     if removed:

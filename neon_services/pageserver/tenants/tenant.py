@@ -27,6 +27,7 @@ from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import index_key, tenant_prefix, timeline_prefix, timelines_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.location_config import LocationConf, TenantConf
+from neon_services.pageserver.remote.collected import has_lost_its_base
 from neon_services.pageserver.remote.index_copies import IndexCopies
 from neon_services.pageserver.remote.index_part import IndexPart, find_indexes, newest_generation
 from neon_services.pageserver.remote.restore import Restore
@@ -132,10 +133,20 @@ class Tenant(TenantTimelines):
             indexes |= readable
             self.damaged |= damaged
             self._marked |= dict.fromkeys(set(some) - readable.keys() - damaged.keys(), time.time())
+            self._leave_out_baseless(indexes)
             for timeline_id in self.wanted.loadable(indexes) if unread else ():
                 if timeline_id not in self.timelines:
                     await self._copy(partial(self._index_copies.write, timeline_id, indexes[timeline_id].to_json(), sync=False))
                     self._start_timeline(timeline_id, indexes[timeline_id])
+
+    def _leave_out_baseless(self, indexes: dict[TimelineId, IndexPart]) -> None:
+        """A branch without layers of its own is the remains of a failed creation, which a client may repeat."""
+        for timeline_id in [i for i, index in indexes.items() if has_lost_its_base(index, indexes)]:
+            reason = "garbage collection of its ancestor has removed the history in which it begins"
+            if indexes.pop(timeline_id).layers:
+                self.damaged[timeline_id] = reason
+            else:
+                log.warning("tenant %s: timeline %s is not loaded: %s", self.shard, timeline_id, reason)
 
     def _start_timeline(self, timeline_id: TimelineId, index: IndexPart) -> None:
         timeline = self.timelines[timeline_id] = self._load_timeline(timeline_id, index)

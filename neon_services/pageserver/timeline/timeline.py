@@ -260,16 +260,20 @@ class Timeline:
 
     def stand_alone(self, notes: Mapping[str, str] = {}) -> None:
         """All that was inherited is in its own layers: forget the ancestor, here and in the index, which keeps the notes."""
-        self.ancestor, extra = None, {**self._index.extra, **notes}
-        self._index = dataclasses.replace(self._index, ancestor_timeline=None, extra=extra)
+        self.ancestor, self._index = None, dataclasses.replace(self._index, ancestor_timeline=None)
+        self.note_in_index(notes)
         self.retention.advance(self.ancestor_lsn, time.time_ns() // 1_000_000)
         self.publish_layers()
         self.uploads.upload([])
 
     def follow(self, origin: Origin) -> None:
         """Before its first index."""
-        self.origin, extra = origin, {**self._index.extra, _ORIGIN: msgspec.to_builtins(origin)}
-        self._index = dataclasses.replace(self._index, extra=extra)
+        self.origin = origin
+        self.note_in_index({_ORIGIN: msgspec.to_builtins(origin)})
+
+    def note_in_index(self, notes: Mapping[str, Any]) -> None:
+        """Add these fields to every index that is uploaded from now on."""
+        self._index = dataclasses.replace(self._index, extra={**self._index.extra, **notes})
 
     async def mark_deleted(self) -> None:
         """Make the deletion durable: from here on a restart resumes it."""

@@ -7,9 +7,11 @@ from typing import Any
 
 import pytest
 
+from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.remote_storage import RemoteStorageError
+from neon_services.pageserver.compaction import compact_and_gc
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import index_key, layer_key, timeline_prefix
@@ -19,6 +21,7 @@ from neon_services.pageserver.remote import takeover
 from neon_services.pageserver.remote.index_part import find_indexes, newest_generation
 from neon_services.pageserver.tenants import tenant as tenant_module
 from neon_services.pageserver.tenants import timeline_creation
+from tests.unit.pageserver.compaction.test_verification import plant
 from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard
 from tests.unit.pageserver.remote.support import CONF, rewrite, write
 
@@ -222,6 +225,58 @@ async def test_a_branch_whose_creation_failed_after_its_upload_keeps_its_history
     repeated = await again.create_timeline(branch, pg_version=15, ancestor=main.timeline_id, start_lsn=lsn)
     assert await repeated.get_many([0], [2], lsn) == expected
     await second.crash()
+
+
+async def test_the_check_of_a_garbage_collection_protects_an_unconfirmed_branch(tmp_path, monkeypatch):
+    engine = Engine(tmp_path, node_conf=CONF)
+    main = await (await engine.attach(new_shard())).create_timeline(TimelineId.generate(), pg_version=15)
+    await write(main, 2)
+    main.unconfirmed_branches[TimelineId.generate()] = {main.last_record_lsn}
+    await write(main, 3)
+    plant(monkeypatch, compact_and_gc._forget, "timeline.branch_points()", "[one.ancestor_lsn for one in timeline.branches]")
+    with pytest.raises(NeonError, match="needs a layer"):
+        await rewrite(main)
+    await engine.crash()
+
+
+@pytest.mark.parametrize("is_collected", [True, False])
+async def test_a_branch_that_only_a_superseded_attachment_knew_is_whole_or_absent(tmp_path, monkeypatch, is_collected):
+    """The older attachment uploads its index, and fails before it learns of the newer one and marks the branch as deleted."""
+
+    async def no_answer(*_):
+        raise RemoteStorageError("the bucket does not answer")
+
+    shard, branch = new_shard(), TimelineId.generate()
+    older = Engine(tmp_path / "older", node_conf=CONF)
+    tenant = await older.attach(shard, 1)
+    main = await tenant.create_timeline(TimelineId.generate(), pg_version=15)
+    await write(main, 2)
+    await main.uploads.wait(10)
+    lsn = main.last_record_lsn
+    expected = await main.get_many([0], [2], lsn)
+    newer = Engine(tmp_path / "newer", older.remote, CONF)
+    successor = (await newer.attach(shard, 2)).get_timeline(main.timeline_id)
+    with monkeypatch.context() as patch, pytest.raises(RemoteStorageError):
+        patch.setattr(timeline_creation, "newest_generation", no_answer)
+        await tenant.create_timeline(branch, pg_version=15, ancestor=main.timeline_id, start_lsn=lsn)
+    await older.crash()
+    await write(successor, 3)
+    if is_collected:
+        await rewrite(successor)
+    await successor.uploads.wait(10)
+    await newer.crash()
+
+    for generation in (3, 4):
+        third = Engine(tmp_path / str(generation), older.remote, CONF)
+        again = await third.attach(shard, generation)
+        repeated = again.create_timeline(branch, pg_version=15, ancestor=main.timeline_id, start_lsn=lsn)
+        if is_collected:
+            with pytest.raises(ApiError, match="less than latest GC cutoff"):
+                await repeated
+        else:
+            assert await (await repeated).get_many([0], [2], lsn) == expected
+        assert again.may_forget
+        await third.crash()
 
 
 async def test_a_branch_that_appears_during_the_takeover_is_taken_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
