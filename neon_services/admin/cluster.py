@@ -99,6 +99,10 @@ class Cluster:
         except RequestFailed as error:
             raise _of_control_plane(error) from None
 
+    def confirm_commits(self, timeline: Timeline) -> None:
+        """Tell the safekeepers of every acknowledged commit, which after a crash starts a compute. Raises RequestFailed."""
+        self.control("POST", f"/control/v1/timeline/{timeline.id}/confirm_commits", timeout_s=300)
+
     def nodes(self, kind: str | None = None) -> list[Node]:
         if self.control_plane is None:
             return [node for node in self._nodes if kind in (None, node.kind)]

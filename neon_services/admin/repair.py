@@ -92,8 +92,11 @@ def end_lsn(cluster: Cluster, name: str) -> Lsn:
 
 
 def wait_for_commits(cluster: Cluster, name: str) -> None:
-    """Until the pageserver has all that the safekeepers which answer know to be committed. Raises RequestFailed."""
+    """Until the pageserver has every commit that was acknowledged. Raises RequestFailed."""
     members = _Members(cluster, name)
+    if cluster.control_plane is not None and any(copy.flush_lsn > copy.commit_lsn for copy in members.copies.values()):
+        cluster.confirm_commits(members.timeline)
+        members = _Members(cluster, name)
     committed = max((copy.commit_lsn for copy in members.copies.values()), default=Lsn(0))
     pageserver = cluster.node(PAGESERVER, members.tenant.pageserver)
     if members.pageserver_lsn() < committed:

@@ -41,6 +41,7 @@ from neon_services.control_plane.api.sessions import SessionHandlers
 from neon_services.control_plane.api.snapshots import SnapshotHandlers
 from neon_services.control_plane.api.upgrade import UpgradeHandlers
 from neon_services.control_plane.certificate import OfferedCertificate
+from neon_services.control_plane.commits_api import CommitsApi
 from neon_services.control_plane.console.files import console_routes
 from neon_services.control_plane.idle_sessions import IdleSessions
 from neon_services.control_plane.import_api import ImportApi
@@ -145,6 +146,7 @@ def make_server(
         ).routes()
     )
     application.add_routes(ImportApi(services).routes())
+    application.add_routes(CommitsApi(services).routes())
 
     async def status(_: web.Request) -> web.Response:
         return json_response(

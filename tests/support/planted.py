@@ -1,10 +1,19 @@
 """The product with a planted bug, in a copy of its sources."""
 
+import inspect
 import shutil
 import subprocess
+import textwrap
 
 from neon_services.local.services import POSTGRES
 from tests.support.cluster import LIBRARIES, REPOSITORY, installed_major
+
+
+def plant(monkeypatch, function, old, new):
+    source, made = textwrap.dedent(inspect.getsource(function := inspect.unwrap(function))), {}
+    assert source.count(old) == 1
+    exec(source.replace(old, new), function.__globals__, made)
+    monkeypatch.setattr(function, "__code__", made[function.__name__].__code__)
 
 
 def planted(directory, path, old, new):

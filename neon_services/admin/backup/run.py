@@ -10,6 +10,7 @@ from neon_services.admin.backup import metrics, reports
 from neon_services.admin.backup.age import checked_recipients
 from neon_services.admin.backup.branch import BranchBackup, Placement, Policy
 from neon_services.admin.backup.catalog import format_time
+from neon_services.admin.backup.source import WalSource
 from neon_services.admin.backup.target import Target
 from neon_services.admin.cluster import Cluster, Node, Tenant, Timeline
 from neon_services.admin.output import Result
@@ -89,6 +90,9 @@ class Run:
             self._backups[name] = BranchBackup(self._cluster.client, self._target, self._policy, placement)
         if self._backups[name].ids != (tenant.project_id, timeline.branch_id):
             raise NeonError("another branch got this name during the run")
+        source = WalSource(self._cluster.client, nodes, tenant, timeline)
+        if source.flush_lsn > source.commit_lsn:
+            self._cluster.confirm_commits(timeline)
         self._backups[name].copy_wal(placement)
         self._placements[name] = placement
 

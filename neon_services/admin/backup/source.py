@@ -57,6 +57,7 @@ class WalSource:
         self._newest = self._members[0]  # of a majority, so it has every commit, even if a restart lowered its commit_lsn
         self.start_lsn = self._newest.start_lsn
         self.commit_lsn = max(self.start_lsn, *(member.commit_lsn for member in members))
+        self.flush_lsn = self._newest.log[1]  #: clients may have been told of commits up to here
 
     def check_history(self, from_lsn: Lsn, until_lsn: Lsn, sha256: str) -> None:
         """Raises HistoryLost unless the timeline has WAL with this digest."""

@@ -5,10 +5,13 @@ import logging
 import time
 from collections import deque
 from pathlib import Path
+from typing import NamedTuple
 
 from psycopg.conninfo import make_conninfo
 
 from neon_services.compute.spec import ComputeSpec
+from neon_services.compute_host.postgres_messages import NEEDS_PRIMARY
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.ground.net import parse_host_port
@@ -19,6 +22,7 @@ log = logging.getLogger(__name__)
 LOOK_EVERY_S = 1.0
 STALLED_S = 2.0  #: so long a safekeeper may withhold WAL that another one has
 _SAMPLES_MAX = 86400
+_CONFIRMED_WITHIN_S, _LOOK_AGAIN_S, _SLOW_ANSWER_S = 2.0, 0.02, 10.0
 
 
 def _options(spec: ComputeSpec) -> str:
@@ -48,7 +52,12 @@ async def connect_safekeeper(spec: ComputeSpec, address: str) -> pgclient.PgClie
     return await pgclient.connect(host, port, parameters=parameters, password=spec.storage_auth_token)
 
 
-async def _ask_commit_lsn(spec: ComputeSpec, address: str, patience_s: float) -> Lsn | None:
+class _Position(NamedTuple):
+    flush_lsn: Lsn
+    commit_lsn: Lsn
+
+
+async def _ask_position(spec: ComputeSpec, address: str, patience_s: float) -> _Position | None:
     try:
         async with asyncio.timeout(patience_s):
             client = await connect_safekeeper(spec, address)
@@ -56,23 +65,52 @@ async def _ask_commit_lsn(spec: ComputeSpec, address: str, patience_s: float) ->
                 rows = await client.query("TIMELINE_STATUS")
             finally:
                 client.close()
-        return parse_lsn(str(rows[0][1])) if rows else None
+        return _Position(*(parse_lsn(str(text)) for text in rows[0][:2])) if rows else None
     except (OSError, NeonError, ValueError) as error:  # the others are enough
         log.debug("safekeeper %s: %s", address, error)
         return None
 
 
+async def _ask_positions(spec: ComputeSpec, patience_s: float) -> dict[str, _Position]:
+    answers = await asyncio.gather(*(_ask_position(spec, address, patience_s) for address in spec.safekeepers))
+    return {address: found for address, found in zip(spec.safekeepers, answers, strict=True) if found is not None}
+
+
 async def ask_commit_lsns(spec: ComputeSpec, patience_s: float = LOOK_EVERY_S) -> dict[str, Lsn]:
     """By address, of the safekeepers that answer in time."""
-    answers = await asyncio.gather(*(_ask_commit_lsn(spec, address, patience_s) for address in spec.safekeepers))
-    return {address: lsn for address, lsn in zip(spec.safekeepers, answers, strict=True) if lsn is not None}
+    return {address: found.commit_lsn for address, found in (await _ask_positions(spec, patience_s)).items()}
+
+
+async def last_commit(spec: ComputeSpec) -> Lsn:
+    """A committed LSN that includes every commit which was acknowledged before the call. Raises NeonError.
+
+    A client learns of its commit before the safekeepers do. If the primary crashes in between, only the next one tells them.
+    """
+    positions = await _ask_positions(spec, LOOK_EVERY_S)
+    if 2 * len(positions) < len(spec.safekeepers):  # a busy host may only be slow
+        positions = await _ask_positions(spec, _SLOW_ANSWER_S)
+    if 2 * len(positions) < len(spec.safekeepers):
+        raise NeonError(
+            f"the replica cannot find the last commit, because only {len(positions)} of {len(spec.safekeepers)} safekeepers "
+            "answer: start the others"
+        )
+    flushed = sorted(found.flush_lsn for found in positions.values())
+    # WAL that only one of several safekeepers has was not acknowledged, and may be that of a superseded primary.
+    acknowledged = flushed[-2] if len(positions) == len(spec.safekeepers) > 1 else flushed[-1]
+    committed, deadline = max(found.commit_lsn for found in positions.values()), time.monotonic() + _CONFIRMED_WITHIN_S
+    while committed < acknowledged:
+        if time.monotonic() > deadline:
+            raise NeonError(f"{NEEDS_PRIMARY}: the last commits are not confirmed", code=ErrorCode.REPLICA_NEEDS_PRIMARY)
+        await asyncio.sleep(_LOOK_AGAIN_S)
+        committed = max([committed, *(await ask_commit_lsns(spec)).values()])
+    return committed
 
 
 async def find_source(spec: ComputeSpec, lsn: Lsn) -> str:
     """The first safekeeper that can stream WAL up to this LSN. Waits for one."""
 
     async def wait_at(address: str) -> str:
-        while (await _ask_commit_lsn(spec, address, LOOK_EVERY_S) or 0) < lsn:  # noqa: ASYNC110 - it sends no event
+        while not (found := await _ask_position(spec, address, LOOK_EVERY_S)) or found.commit_lsn < lsn:  # noqa: ASYNC110
             await asyncio.sleep(LOOK_EVERY_S / 20)
         return address
 

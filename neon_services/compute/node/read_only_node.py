@@ -18,7 +18,7 @@ from neon_services.compute.datadir.datadir import CONTROL_FILE, DataDirectory, s
 from neon_services.compute.datadir.disk_room import make_room
 from neon_services.compute.datadir.preparation import Preparation
 from neon_services.compute.node.children import fence_orphan
-from neon_services.compute.node.following import LOOK_EVERY_S, STALLED_S, Lag, ask_commit_lsns, primary_conninfo
+from neon_services.compute.node.following import LOOK_EVERY_S, STALLED_S, Lag, ask_commit_lsns, last_commit, primary_conninfo
 from neon_services.compute.node.node import ComputeNode, ComputeOptions, StopRequest
 from neon_services.compute.postgres_conf import positions_file
 from neon_services.compute.sessions import Server, Session, column
@@ -90,8 +90,9 @@ class ReadOnlyNode(ComputeNode):
         preparation = Preparation(self.spec, self.options.pgdata, self.times)
         if self.spec.static_lsn is not None:
             return await preparation.at(self.spec.static_lsn)
-        # a client that wakes it after a commit on the primary expects to see that
-        return await preparation.at(max((await ask_commit_lsns(self.spec)).values(), default=None))
+        if self.spec.is_standby:  # it serves no client before an election has found the last commit
+            return await preparation.at(max((await ask_commit_lsns(self.spec)).values(), default=None))
+        return await preparation.at(await last_commit(self.spec))
 
     def _standby_settings(self, spec: ComputeSpec) -> Mapping[str, str]:
         assert self.directory is not None

@@ -1,13 +1,11 @@
 """Planted bugs: the pageserver refuses each wrong result, keeps its inputs, stops compaction and says so."""
 
 import asyncio
-import inspect
 import os
 import random
 import struct
 import subprocess
 import sys
-import textwrap
 from unittest.mock import AsyncMock
 
 import pytest
@@ -26,7 +24,7 @@ from neon_services.pageserver.read import verification
 from neon_services.pageserver.remote import layer_lists
 from neon_services.pageserver.tenants.problems import problems_of
 from neon_services.pageserver.timeline import page_images
-from tests.support.planted import planted
+from tests.support.planted import plant, planted
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 from tests.waiting import eventually
 
@@ -38,13 +36,6 @@ PAGES = 24
 def block(number):
     high, low = keys.relation_block(keys.RelTag(1663, 5, 16384, 0), number)
     return high << 64 | low
-
-
-def plant(monkeypatch, function, old, new):
-    source, made = textwrap.dedent(inspect.getsource(function := inspect.unwrap(function))), {}
-    assert source.count(old) == 1
-    exec(source.replace(old, new), function.__globals__, made)
-    monkeypatch.setattr(function, "__code__", made[function.__name__].__code__)
 
 
 class Store:

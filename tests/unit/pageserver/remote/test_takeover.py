@@ -21,7 +21,7 @@ from neon_services.pageserver.remote import takeover
 from neon_services.pageserver.remote.index_part import find_indexes, newest_generation
 from neon_services.pageserver.tenants import tenant as tenant_module
 from neon_services.pageserver.tenants import timeline_creation
-from tests.unit.pageserver.compaction.test_verification import plant
+from tests.support.planted import plant
 from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard
 from tests.unit.pageserver.remote.support import CONF, rewrite, write
 
