@@ -555,7 +555,7 @@ paths:
         default: {$ref: '#/components/responses/Other'}
     delete:
       tags: [Branches]
-      summary: Delete a branch and its endpoints. It stays recoverable for a day
+      summary: Delete a branch and its endpoints. It stays recoverable for the retention period, and at least for a day
       operationId: delete_projects_project_id_branches_branch_id
       parameters:
       - name: project_id
@@ -3175,6 +3175,8 @@ components:
         enable_logical_replication: {description: Sets wal_level to logical. It cannot be turned off again., type: boolean}
         preload_libraries: {$ref: '#/components/schemas/PreloadInput', type: object}
         quota: {description: Only an admin changes it. Absent fields keep their values., $ref: '#/components/schemas/Quota', type: object}
+        share_passwords_with_branches: {description: 'New branches keep the passwords of an unprotected source, and so can open it.
+            Neon has no such field.', type: boolean}
     AllowedIps:
       type: object
       properties:
@@ -4099,7 +4101,7 @@ components:
           - {type: 'null'}
           default: null
         preserve_under_name:
-          description: Keep the present state under this name. Required if the branch is its own source, is protected, or has children.
+          description: Keep the present state as a branch of this name. Otherwise it stays for the retention period.
           anyOf:
           - {type: string}
           - {type: 'null'}

@@ -24,8 +24,9 @@ from neon_services.compute.status import TERMINATING, Status, WrongStatus
 from neon_services.compute.tokens import TokenError, TokenVerifier
 from neon_services.compute_host.pgbouncer import NoPooler
 from neon_services.ground.errors import ConfigError, NeonError
-from neon_services.ground.http import MAX_BODY_BYTES, is_change_by_web_page, metrics_handler
+from neon_services.ground.http import is_change_by_web_page, metrics_handler
 from neon_services.ground.lsn import format_lsn
+from neon_services.protocols.catalogs import SPEC_MAX_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +82,7 @@ class ExternalApi:
 
     def application(self) -> web.Application:
         """The aiohttp application."""
-        application = web.Application(middlewares=[errors, self._authorize], client_max_size=MAX_BODY_BYTES)
+        application = web.Application(middlewares=[errors, self._authorize], client_max_size=SPEC_MAX_BYTES)
         router = application.router
         router.add_get("/status", self._status)
         router.add_post("/configure", self._configure)
@@ -221,6 +222,6 @@ def internal_application(node: ComputeNode) -> web.Application:
             raise TokenError(403, "the internal API is for this machine only")
         return await handler(request)
 
-    application = web.Application(middlewares=[errors, local_only], client_max_size=MAX_BODY_BYTES)
+    application = web.Application(middlewares=[errors, local_only], client_max_size=SPEC_MAX_BYTES)
     application.router.add_get("/status", status)
     return application

@@ -18,6 +18,7 @@ from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application, query_int, read_json_object, require_field
 from neon_services.ground.validation import convert
 from neon_services.lanes.structures import why_unavailable
+from neon_services.protocols.catalogs import SPEC_MAX_BYTES
 from neon_services.protocols.differences import Journal
 from neon_services.protocols.links import Question
 from neon_services.protocols.usage import HISTORY_HOURS, LOG_LINES_MAX
@@ -75,7 +76,7 @@ class HttpApi:
 
     def application(self, keys: KeyRing | None) -> web.Application:
         """The aiohttp application. Without keys nobody is asked for a token."""
-        application = make_application()
+        application = make_application(max_body_bytes=SPEC_MAX_BYTES)
         if keys is not None:
             application.middlewares.append(_authorize(keys, self._id))
         router = application.router

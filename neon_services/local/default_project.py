@@ -24,6 +24,7 @@ from neon_services.local.processes import write_private
 
 RECORD = "default-project.json"
 _NEVER = -1
+_ONE_PASSWORD = {"settings": {"share_passwords_with_branches": True}}  # POSTGRES_PASSWORD opens every branch
 FREE_MB_MIN = 400  # the safekeeper refuses WAL when little is left
 #: Testcontainers and other tools wait until the log has this line twice, as the image of Postgres writes it at a first start.
 READY = "database system is ready to accept connections"
@@ -40,6 +41,7 @@ class Record(msgspec.Struct):
     user: str = ""
     database: str = ""
     endpoint_settings: dict[str, Any] = {}  #: those that were given last
+    knows_shared_passwords: bool = False
 
 
 class DefaultProject:
@@ -81,11 +83,19 @@ class DefaultProject:
             if self._wanted is not None and self._wanted.endpoint_settings != self.record.endpoint_settings:
                 self._configure(self._wanted.endpoint_settings)
             for endpoint in self._endpoints():
+                self._share_passwords()
                 self._call("POST", f"/endpoints/{endpoint['id']}/start")
         except urllib.error.HTTPError as error:
             if error.code != 422:
                 raise
             raise ConfigError(json.loads(error.msg.partition(": ")[2])["message"]) from None
+
+    def _share_passwords(self) -> None:
+        """Once for a directory of an earlier release, in which all branches had the same passwords without a setting."""
+        if not self.record.knows_shared_passwords:
+            self._call("PATCH", "", {"project": _ONE_PASSWORD})
+            self.record.knows_shared_passwords = True
+            self._save()
 
     def _call(self, method: str, path: str, body: Any = None) -> Any:
         return self._control.call(method, f"/projects/{self.record.project}{path}", body)
@@ -114,7 +124,7 @@ class DefaultProject:
             self._control.call("DELETE", f"/projects/{earlier['id']}")
         login = {"role_name": wanted.user, "database_name": wanted.database, "password": wanted.password, "superuser": True}
         wish = {"name": "local", "branch": login, "default_endpoint_settings": {"settings": wanted.endpoint_settings}}
-        made = self._control.call("POST", "/projects", {"project": wish})
+        made = self._control.call("POST", "/projects", {"project": wish | _ONE_PASSWORD})
         project, endpoint = made["project"]["id"], made["endpoints"][0]["id"]
         # A suspension would end the idle connections of an application that does not expect one.
         self._control.call(
@@ -131,7 +141,7 @@ class DefaultProject:
         # With a line for any user, each pg_isready would try to log in as root, and Postgres would log that failure.
         entry = ":".join(text.replace("\\", "\\\\").replace(":", "\\:") for text in (wanted.user, wanted.password))
         write_private(self._control.base / "pgpass", "".join(f"{host}:*:*:{entry}\n" for host in (services.HOST, "localhost")))
-        self.record = Record(project, wanted.user, wanted.database, wanted.endpoint_settings)
+        self.record = Record(project, wanted.user, wanted.database, wanted.endpoint_settings, knows_shared_passwords=True)
         self._save()
 
     def show_log(self) -> None:

@@ -8,6 +8,13 @@ import msgspec
 HOST_ROLES = ("pg_execute_server_program", "pg_read_server_files", "pg_write_server_files")
 #: A name has the encoding of the database from which it was created. This stands for bytes that are not UTF-8.
 NOT_UTF8 = "\ufffd"
+#: The verifier of a role that gets its own password on a copy when a client first asks the API for it. No password fits it.
+UNASSIGNED = f"SCRAM-SHA-256$4096:unassignedOnThisBranchAA${'A' * 43}=:{'A' * 43}="
+#: A specification has the verifiers that a restore keeps, so it can be large.
+SPEC_MAX_BYTES, VERIFIERS_MAX = 64 << 20, 200_000
+#: How data came to a branch. An ``import`` pauses scheduled jobs. A ``copy`` also disconnects foreign servers and publishers.
+#: A ``move`` continues the data's own work, and resumes the jobs that a copy has paused.
+Arrival = Literal["import", "copy", "move"]
 
 
 class StoredRole(msgspec.Struct, frozen=True):
@@ -56,8 +63,8 @@ Action = Literal[
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     """An item of ``spec.catalog_changes``. A compute applies each id once, however often it is sent.
 
-    ``take_over`` disables subscriptions and scheduled jobs. With ``verifiers`` it also gives those roles these passwords, and
-    removes all others. No client connects before it is done.
+    ``take_over`` disables subscriptions, and does what ``arrival`` says. With ``verifiers`` it also gives those roles these
+    passwords, and replaces all other passwords by ``verifier``. No client connects before it is done.
     """
 
     id: int  #: later changes have higher ones
@@ -71,6 +78,8 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     may_reach_host: bool = False  #: the caller is allowed to have a role that reaches the compute host
     lenient: bool = False  #: creating what exists alters it
     verifiers: dict[str, str] | None = None
+    arrival: Arrival = "import"
+    own_timelines: list[str] = []  #: data that were taken over on one of these are no copy, because the branch had them before
     until: int = 0  #: the expiry of a personal login, which acts as the role ``owner``
 
 

@@ -37,5 +37,7 @@ class Roles:
             case "create_role" | "set_password":
                 self.verifiers[name] = change["verifier"]
             case "take_over" if (verifiers := change.get("verifiers")) is not None:
-                self.verifiers = {name: verifiers.get(name, "") for name in self.verifiers}
+                self.verifiers = {
+                    name: verifiers.get(name, old and change.get("verifier", "")) for name, old in self.verifiers.items()
+                }
         return {}

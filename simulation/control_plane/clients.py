@@ -227,7 +227,7 @@ class Clients:
         body: dict[str, Any] = {"source_branch_id": source_id}
         if self.random.random() < 0.3:
             body["source_timestamp"] = format_time(time.time() - self.random.choice((2, 10, 40)))
-        if source_id == branch_id or project.children_of(branch_id) or self.random.random() < 0.3:
+        if self.random.random() < 0.5:
             body["preserve_under_name"] = name
 
         def told(state: State, _: Any) -> bool:

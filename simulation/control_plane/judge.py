@@ -205,6 +205,8 @@ class Judge:
         recoverable = [deleted.branch for deleted in project.deleted_branches.values()]
         if any(branch.timeline == timeline for branch in (*project.branches.values(), *recoverable)):
             self.world.fail("needed timelines stay", "%s deletes timeline %s of a branch", node, timeline)
+        if any(timeline in branch.former_timelines for branch in (*project.branches.values(), *recoverable)):
+            self.world.fail("needed timelines stay", "%s deletes timeline %s of a branch's history", node, timeline)
         if any(other.ancestor == timeline and not other.deleted_at for other in project.timelines.values()):
             self.world.fail("needed timelines stay", "%s deletes timeline %s, in which others begin", node, timeline)
 

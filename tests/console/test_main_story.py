@@ -31,7 +31,6 @@ def test_a_dropped_table_is_found_previewed_and_restored(browser):
 
         tab.click("Restore…")
         expect(tab.dialog).to_contain_text("Every database of main loses what was committed after")
-        expect(tab.dialog).to_contain_text("keeps the present state becomes the parent of main")
         tab.submit("Restore branch", {"Keep the present state as": "oops"})
         expect(page.locator(".tree a")).to_contain_text(["oops", "main"])
         page.get_by_role("link", name="SQL editor").click()

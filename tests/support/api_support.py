@@ -93,6 +93,11 @@ class ApiProject(Project):
         body = {"source_branch_id": source or branch or self.main, **wish}
         return self.api("POST", f"{self.of(branch)}/restore", body)["branch"]
 
+    def preserve(self, branch=None, source=None, **wish):
+        """Restore, and return the ID of the preserved branch."""
+        self.restore(branch, source, preserve_under_name="kept", **wish)
+        return self.branches()["kept"]["id"]
+
     def protect(self, branch=None, *, protected=True):
         self.api("PATCH", self.of(branch), {"branch": {"protected": protected}})
 

@@ -55,10 +55,13 @@ class Whole(Cluster):
                 kill(pids)
         super().close()
 
+    def state(self) -> State:
+        """What the log of decisions says."""
+        return asyncio.run(ControlLog(LocalFsStorage(self.base / "remote"), writer="tests").read())
+
     def branch_of(self, project: str, branch: str) -> tuple[str, str]:
         """Tenant and timeline behind a branch, as the log of decisions says."""
-        log = ControlLog(LocalFsStorage(self.base / "remote"), writer="tests")
-        found = asyncio.run(log.read()).project(project.rpartition("/")[2])
+        found = self.state().project(project.rpartition("/")[2])
         return found.tenant, found.branch(branch).timeline
 
     def decide(self, change: Callable[[State], object]) -> None:
@@ -81,8 +84,7 @@ class Whole(Cluster):
 
     def members(self, tenant: str, timeline: str) -> list[int]:
         """The safekeepers of a timeline, once no change is under way."""
-        log = ControlLog(LocalFsStorage(self.base / "remote"), writer="tests")
-        projects = asyncio.run(log.read()).projects.values()
+        projects = self.state().projects.values()
         found = next(project for project in projects if project.tenant == tenant).timelines[timeline]
         return [*found.safekeepers, *found.new_safekeepers]
 

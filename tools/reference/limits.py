@@ -18,10 +18,10 @@ from neon_services.control_plane.api import (
 )
 from neon_services.control_plane.api.access import grants, keys, logins, oidc
 from neon_services.control_plane.api.limits import Limits
-from neon_services.control_plane.reconcile import removal
 from neon_services.control_plane.state import audit_log, backup_schedule, model, placement, users
 from neon_services.ground import http
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
+from neon_services.protocols.catalogs import VERIFIERS_MAX
 from neon_services.proxy import cancel
 from neon_services.proxy import main as proxy_main
 from neon_services.proxy.https import (
@@ -67,10 +67,13 @@ def _objects() -> Rows:
     yield "Idle time before scale to zero (`suspend_timeout_seconds`)", suspend, "422", _FIXED
     retention = f"0 to {_time(projects.HISTORY_MAX_S)}; default {_time(model.DEFAULT_RETENTION_S)}"
     yield "Point-in-time restore window (`history_retention_seconds`)", retention, "422", _FIXED
-    yield "Recovery window of a deleted project", _time(model.RECOVERY_WINDOW_S), "Its data is deleted.", _FIXED
-    window = f"{model.BRANCH_RECOVERY_WINDOW_S // 3600} hours"
+    window = f"the restore window, and at least {_time(model.RECOVERY_WINDOW_S)}"
+    yield "Recovery window of a deleted project", window, "Its data is deleted.", _FIXED
+    window = f"the restore window, and at least {model.BRANCH_RECOVERY_WINDOW_S // 3600} hours"
     yield "Recovery window of a deleted branch", window, "Its data is deleted.", _FIXED
-    yield "Recoverable branches per project", str(removal.DELETED_BRANCHES_MAX), "The oldest is deleted permanently.", _FIXED
+    histories = f"{Limits().histories_limit:,}, or ten times the limit of branches"
+    yield "Histories per project: its branches, with the deleted and replaced ones", histories, "422", _FIXED
+    yield "Roles that keep their passwords in a restore", f"{VERIFIERS_MAX:,}", "422", _FIXED
     yield "Users", f"{users.USERS_MAX:,}", "403 at the first sign-in", _FIXED
     yield "Groups of a user", f"{oidc.GROUPS_MAX:,}", "403 at sign-in", _FIXED
     yield "Users and groups with a role in a project", str(grants.GRANTS_MAX), "422", _FIXED

@@ -14,7 +14,7 @@ from neon_services.compute.catalog import database_changes, personal_logins, rol
 from neon_services.compute.catalog.database_changes import refusal_of
 from neon_services.compute.catalog.ledger import Ledger, read_ledger, write_ledger
 from neon_services.compute.catalog.privileges import ensure_privileges
-from neon_services.compute.catalog.takeover import pause_jobs, take_over
+from neon_services.compute.catalog.takeover import settle_jobs, take_over
 from neon_services.compute.sessions import ChangeRefused, Server, Session, column
 from neon_services.compute_host.postgres_messages import CANNOT_START
 from neon_services.ground.error_codes import ErrorCode
@@ -33,6 +33,7 @@ class CatalogChanges:
         self._server = server
         self._privileged_role = privileged_role
         self._ledger = Ledger()
+        self._has_arrived = False  # this start has detached a new timeline already
 
     def outcomes(self, changes: Sequence[Change]) -> dict[int, Outcome]:
         """Of those that have ended."""
@@ -49,14 +50,10 @@ class CatalogChanges:
                 if changes or takes_over:
                     self._ledger = await read_ledger(session)
                 if new_branch and self._ledger.timeline != new_branch:
-                    unpaused = await take_over(self._server, session, None)
-                    self._ledger = await write_ledger(session, replace(self._ledger, timeline=new_branch, unpaused=unpaused))
+                    await self._take_new_timeline(session, changes, new_branch)
                 problem = await self._apply_all(session, changes)
-                if (
-                    runs_jobs
-                    and (left := await pause_jobs(self._server, session, self._ledger.unpaused)) != self._ledger.unpaused
-                ):
-                    self._ledger = await write_ledger(session, replace(self._ledger, unpaused=left))
+                if runs_jobs:
+                    self._ledger = await settle_jobs(self._server, session, self._ledger)
                 return problem
         except (psycopg.Error, ValueError) as error:
             if takes_over:
@@ -65,6 +62,13 @@ class CatalogChanges:
                     raise NeonError(reason) from error
                 raise NeonError(f"{CANNOT_START}: {reason}", code=ErrorCode.POSTGRES_CANNOT_START) from error
             return str(error).strip()
+
+    async def _take_new_timeline(self, session: Session, changes: Sequence[Change], timeline: str) -> None:
+        """The data are a copy, unless a takeover that is due says otherwise. Passwords wait for that takeover's turn."""
+        due = next((one for one in changes if one.action == "take_over" and self._ledger.outcome(one.id) is None), None)
+        arrival = Change(0, "take_over", arrival="copy") if due is None else replace(due, verifiers=None)
+        ledger = await take_over(self._server, session, arrival, self._ledger)
+        self._ledger, self._has_arrived = await write_ledger(session, replace(ledger, timeline=timeline)), True
 
     async def _apply_all(self, session: Session, changes: Sequence[Change]) -> str | None:
         due, numbers = [change for change in changes if self._ledger.outcome(change.id) is None], [c.id for c in changes]
@@ -75,7 +79,7 @@ class CatalogChanges:
             problem = f"the privileges of owners are not up to date: {str(error).strip()}"
         for change in due:
             if change.action == "take_over":
-                ledger = replace(self._ledger, unpaused=await take_over(self._server, session, change.verifiers))
+                ledger = await take_over(self._server, session, change, self._ledger, has_arrived=self._has_arrived)
                 self._ledger = await write_ledger(session, ledger.ended(change.id, Outcome(), numbers))
             elif problem is None:
                 try:

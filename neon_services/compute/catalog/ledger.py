@@ -7,6 +7,7 @@ ledger is one row of pg_shdescription that describes no object: unlike a table, 
 from collections.abc import Collection
 
 import msgspec
+from msgspec.structs import replace
 
 from neon_services.compute.sessions import Session, column
 from neon_services.protocols.catalogs import Outcome
@@ -24,6 +25,8 @@ class Ledger(msgspec.Struct, omit_defaults=True):
     outcomes: dict[int, Outcome] = {}
     forgotten: int = 0  #: changes up to this one have ended long ago
     unpaused: list[int] = []  #: databases that may still have the source's scheduled jobs
+    paused: list[int] | None = None  #: the jobs that a copy has paused; None in data that were never copied
+    resumes: bool = False  #: those jobs are to be activated again
 
     def outcome(self, number: int) -> Outcome | None:
         """None for a change that has not ended."""
@@ -36,7 +39,7 @@ class Ledger(msgspec.Struct, omit_defaults=True):
             if old < min(due):
                 del outcomes[old]
                 forgotten = max(forgotten, old)
-        return Ledger(self.timeline, 0 if self.begun == number else self.begun, outcomes, forgotten, self.unpaused)
+        return replace(self, begun=0 if self.begun == number else self.begun, outcomes=outcomes, forgotten=forgotten)
 
 
 async def read_ledger(session: Session) -> Ledger:

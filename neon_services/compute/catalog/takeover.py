@@ -1,22 +1,26 @@
 """What a compute does to data that came from another branch or time, before any client or background worker runs.
 
 Invariant: the copy never acts on the outside world in the name of its source. Its subscriptions would consume the source's
-replication slots, and dropping one would drop the slot; its scheduled jobs would run a second time.
+replication slots, and dropping one would drop the slot; its scheduled jobs would run a second time; and its foreign tables
+would change the real ones.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 
 import psycopg
+from msgspec.structs import replace
 from psycopg import sql
 
 from neon_services.compute.catalog.database_changes import forget_unfinished_copies
 from neon_services.compute.catalog.following import end_following
+from neon_services.compute.catalog.foreign_servers import NOWHERE, databases_with_servers, disconnect
+from neon_services.compute.catalog.ledger import Ledger, write_ledger
 from neon_services.compute.catalog.privileges import ensure_privileges
 from neon_services.compute.postgres_conf import SUPERUSER
 from neon_services.compute.sessions import Server, Session, column, execute, exists
 from neon_services.ground.errors import NeonError
-from neon_services.protocols.catalogs import NOT_UTF8
+from neon_services.protocols.catalogs import NOT_UTF8, Change
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +39,10 @@ _ADD_SUPERUSER = """
 INSERT INTO pg_authid
     (oid, rolname, rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication, rolbypassrls, rolconnlimit)
 VALUES (pg_nextoid('pg_authid', 'oid', 'pg_authid_oid_index'), %s, true, true, true, true, true, true, true, -1)
+"""
+# By oid, because ALTER ROLE cannot spell every name.
+_SET_VERIFIERS = """
+UPDATE pg_authid SET rolpassword = nullif(verifier, '') FROM unnest(%s::oid[], %s::text[]) new(role, verifier) WHERE oid = role
 """
 _BLOCKERS = """
 SELECT DISTINCT gid, p.database FROM pg_prepared_xacts p JOIN pg_locks own ON own.transactionid = p.transaction
@@ -68,20 +76,43 @@ async def adopt_outside_data(stand_in: Server, attach_proposer: Callable[[], Awa
         raise NeonError(f"cannot create the role {SUPERUSER} as {stand_in.superuser}: {str(error).strip()}") from error
 
 
-async def take_over(server: Server, session: Session, verifiers: Mapping[str, str] | None) -> list[int]:
-    """Detach from publishers, and with ``verifiers`` replace all passwords; the databases for ``pause_jobs``. Repeatable."""
+async def take_over(server: Server, session: Session, change: Change, ledger: Ledger, *, has_arrived: bool = False) -> Ledger:
+    """Carry out a takeover, and return the ledger with what is left for ``settle_jobs``. Repeatable.
+
+    With ``has_arrived`` only the passwords are left to do.
+    """
+    is_own = has_arrived or (bool(ledger.timeline) and ledger.timeline in change.own_timelines)
     await session.execute("SET lock_timeout = '100ms'")  # nothing else runs, so a lock is that of a prepared transaction
     try:
-        await _take_over(server, session, verifiers)
+        await _take_over(server, session, change)
     except psycopg.errors.LockNotAvailable:
         await _roll_back_blockers(server, session, session)
         await session.execute("RESET lock_timeout")
-        await _take_over(server, session, verifiers)
+        await _take_over(server, session, change)
     await session.execute("RESET lock_timeout")
-    return await column(session, "SELECT oid FROM pg_database")
+    if is_own:
+        return ledger
+    if change.arrival == "move":
+        return ledger if ledger.paused is None else replace(ledger, unpaused=[], resumes=True)
+    if change.arrival == "copy":
+        await _disconnect(server, session)
+    paused = (ledger.paused or []) if change.arrival == "copy" else None
+    return replace(ledger, unpaused=await column(session, "SELECT oid FROM pg_database"), paused=paused, resumes=False)
 
 
-async def _take_over(server: Server, session: Session, verifiers: Mapping[str, str] | None) -> None:
+async def _disconnect(server: Server, session: Session) -> None:
+    if await exists(session, "FROM pg_subscription"):  # the connection string has the publisher's password
+        await _roll_back_blockers(server, session, session, ("pg_subscription",))
+        await session.execute("UPDATE pg_subscription SET subconninfo = %s", (f"host={NOWHERE}",))
+    for database in await databases_with_servers(session):
+        if NOT_UTF8 not in database:
+            async with server.inside(session, database) as inside:
+                await _roll_back_blockers(server, session, inside, ("pg_foreign_server", "pg_user_mapping"))
+                if names := await disconnect(inside):
+                    log.warning("foreign servers of %s are disconnected on this branch: %s", database, ", ".join(names))
+
+
+async def _take_over(server: Server, session: Session, change: Change) -> None:
     # The catalog is shared, so this reaches all databases in one transaction, which ALTER SUBSCRIPTION cannot.
     detach = "UPDATE pg_subscription SET subenabled = false, subslotname = NULL WHERE subenabled OR subslotname IS NOT NULL"
     if names := await column(session, f"{detach} RETURNING subname"):
@@ -93,11 +124,10 @@ async def _take_over(server: Server, session: Session, verifiers: Mapping[str, s
             async with server.inside(session, database) as inside:
                 await forget_unfinished_copies(inside)
                 await end_following(inside)
-    if verifiers is not None:
+    if (verifiers := change.verifiers) is not None:
         roles = await (await session.execute("SELECT oid, rolname, coalesce(rolpassword, '') FROM pg_authid")).fetchall()
-        changed = [(verifiers.get(name), oid) for oid, name, verifier in roles if verifier != verifiers.get(name, "")]
-        async with session.transaction(), session.cursor() as cursor:  # by oid: ALTER ROLE cannot spell every name
-            await cursor.executemany("UPDATE pg_authid SET rolpassword = %s WHERE oid = %s", changed)
+        changed = {oid: new for oid, name, old in roles if old != (new := verifiers.get(name, old and change.verifier))}
+        await session.execute(_SET_VERIFIERS, (list(changed), list(changed.values())))
 
 
 async def store_system_settings(server: Server) -> None:
@@ -109,22 +139,28 @@ async def store_system_settings(server: Server) -> None:
         raise NeonError(f"WAL archiving cannot be turned off: {str(error).strip()}") from error
 
 
-async def pause_jobs(server: Server, session: Session, databases: list[int]) -> list[int]:
-    """Pause pg_cron's jobs, if its database is one of these; the others.
+async def settle_jobs(server: Server, session: Session, ledger: Ledger) -> Ledger:
+    """Pause or resume pg_cron's jobs as the ledger asks, and return the new ledger.
 
-    Only that database's jobs run, and another one takes a restart. So a start need not visit every database.
+    Only the jobs of pg_cron's database run, and another one takes a restart. So a start need not visit every database.
     """
     of_cron = "datname = current_setting('cron.database_name', true)"
-    for oid, name in await (
-        await session.execute(f"SELECT oid, datname FROM pg_database WHERE {_IS_VALID} AND {of_cron}")
-    ).fetchall():
-        if oid in databases:
-            async with server.inside(session, name) as inside:
-                if await exists(inside, _CRON_JOBS):
-                    await _roll_back_blockers(server, session, inside, ("cron.job",))
-                    await inside.execute("UPDATE cron.job SET active = false WHERE active")
-            return [other for other in databases if other != oid]
-    return databases
+    found = await (await session.execute(f"SELECT oid, datname FROM pg_database WHERE {_IS_VALID} AND {of_cron}")).fetchone()
+    if found is None or not (ledger.resumes or found[0] in ledger.unpaused):
+        return ledger
+    oid, name = found
+    async with server.inside(session, name) as inside:
+        if has_jobs := await exists(inside, _CRON_JOBS):
+            await _roll_back_blockers(server, session, inside, ("cron.job",))
+        async with inside.transaction():  # the ledger is in a shared catalog, so it commits with the jobs
+            if ledger.resumes:
+                if has_jobs:
+                    await inside.execute("UPDATE cron.job SET active = true WHERE jobid = ANY(%s::int8[])", (ledger.paused,))
+                return await write_ledger(inside, replace(ledger, paused=None, resumes=False))
+            jobs = await column(inside, "UPDATE cron.job SET active = false WHERE active RETURNING jobid") if has_jobs else []
+            paused = None if ledger.paused is None else sorted({*ledger.paused, *jobs})
+            unpaused = [other for other in ledger.unpaused if other != oid]
+            return await write_ledger(inside, replace(ledger, paused=paused, unpaused=unpaused))
 
 
 async def _roll_back_blockers(

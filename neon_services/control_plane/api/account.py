@@ -145,7 +145,7 @@ class AccountHandlers:
             if query[what] not in known:
                 raise Refused(404, f"{what}: {query[what]!r} does not exist on branch {project.branch(branch_id).name}", cause)
         database, role = query["database_name"], query["role_name"]
-        password = reveal(request, branch_id, role, catalog.roles[role], self._services.seal)
+        password = await reveal(self._services, request, branch_id, role, catalog.roles[role])
         host = endpoint_id + ("-pooler" if query.get("pooled") == "true" else "")
         return {"uri": self._services.front.uri(host, role, password, database)}
 

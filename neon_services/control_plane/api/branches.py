@@ -103,10 +103,7 @@ class RestoreBody(msgspec.Struct):
     source_lsn: PastLsn | None = None
     source_timestamp: PastTime | None = None
     preserve_under_name: Annotated[
-        str | None,
-        about(
-            "Keep the present state under this name. Required if the branch is its own source, is protected, or has children."
-        ),
+        str | None, about("Keep the present state as a branch of this name. Otherwise it stays for the retention period.")
     ] = None
 
 
@@ -414,7 +411,7 @@ class BranchHandlers:
         query={"hard_delete": Annotated[bool, about("Delete it permanently, also if it is deleted already.")]},
     )
     async def delete(self, request: web.Request) -> BranchResult | web.Response:
-        """Delete a branch and its endpoints. It stays recoverable for a day.
+        """Delete a branch and its endpoints. It stays recoverable for the retention period, and at least for a day.
 
         Then its history is deleted, unless another branch begins in it.
         """

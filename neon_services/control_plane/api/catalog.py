@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.authorization import CALLER, is_read_only, project_of
-from neon_services.control_plane.api.catalog_work import change_catalog
+from neon_services.control_plane.api.catalog_work import change_catalog, with_own_password
 from neon_services.control_plane.api.middleware import STATE, read_body
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.catalogs import SYSTEM_DATABASES, SYSTEM_ROLES, Catalog
@@ -142,7 +142,7 @@ def _stored_password(name: str, role: Role, seal: PasswordSeal) -> str:
 def may_know(request: web.Request, branch_id: str, name: str, password: str, seal: PasswordSeal) -> bool:
     """Whether the caller may use every branch that has this password.
 
-    A child has its parent's, unless that was protected then.
+    A child has its parent's if the project shares passwords, or if a release before 0.8.0 has created the child.
     """
     project_id, caller, project = request.match_info["project"], request[CALLER], project_of(request)
     if covers(caller.level_in(project_id, project), "owner"):
@@ -153,11 +153,12 @@ def may_know(request: web.Request, branch_id: str, name: str, password: str, sea
     return all(seal.open(sealed, name) != password for sealed in records)
 
 
-def reveal(request: web.Request, branch_id: str, name: str, role: Role, seal: PasswordSeal) -> str:
-    """A password that logs in, if the caller may have it. Raises Refused."""
+async def reveal(services: Services, request: web.Request, branch_id: str, name: str, role: Role) -> str:
+    """A password that logs in, if the caller may have it. Raises Refused, NodeError."""
     _check_password_access(request[CALLER], name, role, read_only=is_read_only(request))
-    password = _stored_password(name, role, seal)
-    if not may_know(request, branch_id, name, password, seal):
+    role = await with_own_password(services, request.match_info["project"], branch_id, name, role)
+    password = _stored_password(name, role, services.seal)
+    if not may_know(request, branch_id, name, password, services.seal):
         raise Refused(
             403,
             f"the password of role {name} also opens a branch that {request[CALLER]} may not use: "
@@ -244,7 +245,7 @@ class CatalogHandlers:
     async def reveal_password(self, request: web.Request) -> Password:
         """Get a role's password, unless SQL has changed it."""
         catalog = await self._services.catalog_for_login(request.match_info["project"], request.match_info["branch"])
-        return {"password": reveal(request, *_role(request, catalog), self._services.seal)}
+        return {"password": await reveal(self._services, request, *_role(request, catalog))}
 
     @route(role="developer", errors=[422, 423])
     async def delete_role(self, request: web.Request) -> RoleResult:

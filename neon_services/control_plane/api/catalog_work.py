@@ -14,13 +14,21 @@ from msgspec.structs import replace
 
 from neon_services.control_plane.api.services import SETTLE_S, Services, add_operation
 from neon_services.control_plane.reconcile.removal import ensure_endpoint, remove_endpoint
-from neon_services.control_plane.state.model import CatalogChange, Endpoint, Refused, State
+from neon_services.control_plane.state.model import CatalogChange, Endpoint, Refused, Role, State
+from neon_services.control_plane.state.passwords import recorded_roles, with_new_password
 from neon_services.ground.errors import NeonError
+from neon_services.protocols.catalogs import UNASSIGNED
 
 log = logging.getLogger(__name__)
 
 _INTERNAL_LIFE_S = 150.0  # longer than a start may take
 _RETRY_S = 0.5
+
+
+class _Assigned(Refused):
+    def __init__(self, role: Role) -> None:
+        super().__init__(423, "another request has assigned the password")
+        self.role = role
 
 
 async def change_catalog(
@@ -71,6 +79,33 @@ async def change_catalog(
         return operation
     finally:
         await _release(services, project_id, endpoint_id)
+
+
+async def with_own_password(services: Services, project_id: str, branch_id: str, name: str, role: Role) -> Role:
+    """The role with a password, if a copy has left its password unassigned. Raises Refused, NodeError.
+
+    Concurrent requests all get the password that the log has first.
+    """
+    if role.verifier != UNASSIGNED or role.no_login or role.expired:
+        return role
+    chosen = with_new_password(name, role, services.seal)[0]
+
+    def unless_assigned(state: State) -> None:
+        known = recorded_roles(state.project(project_id).branch(branch_id)).get(name)
+        if known is not None and known.password and known.verifier != chosen.verifier:
+            raise _Assigned(known)
+
+    timeline = services.log.state.project(project_id).branch(branch_id).timeline
+    while True:
+        try:
+            change = CatalogChange("role", name, role=chosen, may_reach_host=True)  # the caller has checked the client's rights
+            operation = await change_catalog(services, project_id, branch_id, timeline, change, unless_assigned)
+        except _Assigned as assigned:
+            chosen = assigned.role
+            continue
+        if not services.log.state.project(project_id).operations[operation].finished_at:
+            raise Refused(423, f"role {name} is getting its password on this branch: try again")
+        return chosen
 
 
 async def _outcome(services: Services, project_id: str, endpoint_id: str, operation_id: str, number: int) -> Refused | None:

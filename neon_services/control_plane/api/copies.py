@@ -10,7 +10,7 @@ from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.catalog_changes import copy_catalog
 from neon_services.control_plane.state.catalogs import Catalog, catalog_of
 from neon_services.control_plane.state.configuration import inheritable_settings
-from neon_services.control_plane.state.history import former_timelines
+from neon_services.control_plane.state.history import arrival_at, former_timelines
 from neon_services.control_plane.state.model import Branch, Project, Refused, State, Timeline
 from neon_services.control_plane.state.passwords import Roles, choose_passwords, recorded_verifiers, take_over
 from neon_services.control_plane.state.placement import choose_safekeepers
@@ -44,18 +44,19 @@ class Copy:
         if any(recorded_verifiers(project.branch(i)) != verifiers for i, verifiers in self.recorded.items()):
             raise Refused(423, "a role of the branch is being changed: try again")
 
-    def apply(self, project: Project, branch: Branch) -> None:
-        """Alter the branch of a draft that gets the data."""
+    def apply(self, project: Project, branch: Branch, *, restores: bool = False) -> None:
+        """Alter the branch of a draft that gets the data: a new one, or one that the request ``restores``."""
         source = project.branches.get(self.source_id) or project.snapshots[self.source_id]
         branch.inherited_settings = inheritable_settings(project, self.source_id)
         copy_catalog(source, branch, of_the_past=self.of_the_past)
-        branch.copied_roles = sorted({*branch.copied_roles, *self.catalog.public_roles})
+        if project.shares_passwords:
+            branch.copied_roles = sorted({*branch.copied_roles, *self.catalog.public_roles})
         if self.first_database in self.catalog.databases.keys() - branch.databases.keys():
             # It was deleted or renamed since, and pg_cron looks for its jobs there (configuration.py).
             first = replace(self.catalog.databases[self.first_database], id=1)
             branch.databases = {self.first_database: first} | {n: d for n, d in branch.databases.items() if d.id != 1}
         if self.passwords is not None:
-            take_over(branch, self.passwords)
+            take_over(branch, self.passwords, *(arrival_at(project, branch) if restores else ("copy", [])))
 
 
 async def plan_copy(
@@ -81,10 +82,12 @@ async def plan_copy(
     copy_catalog(source, draft, of_the_past=bool(point.lsn))
     stored = await services.timelines.catalog(state, project, point.timeline, point.lsn)
     copied = catalog_of(draft, stored)
-    if not (onto or point.lsn or snapshot or source.protected or is_closed or project.takes_outside_wal(source_id)):
+    is_protected = is_closed or (living is not None and living.protected and living_id != onto)
+    shares = project.shares_passwords and not is_protected
+    if shares and not (onto or point.lsn or snapshot or project.takes_outside_wal(source_id)):
         return Copy(source_id, False, copied, None, {})
 
-    involved = {i: project.branch(i) for i in (onto, living_id if living else "") if i}
+    involved = {i: project.branch(i) for i in (onto, living_id if living and (onto or shares) else "") if i}
     today = {i: (await services.catalog(project_id, i, state)).roles for i in involved}
     passwords = await asyncio.to_thread(
         choose_passwords,
@@ -92,7 +95,8 @@ async def plan_copy(
         today.get(onto, {}),
         today.get(living_id, {}),
         services.seal,
-        protected=is_closed or (living is not None and living.protected and living_id != onto),
+        protected=is_protected,
+        shares=shares,
         deleted={*involved[onto].roles, *involved[onto].copied_roles, *source.copied_roles} if onto else (),
     )
     recorded = {i: recorded_verifiers(branch) for i, branch in involved.items()}

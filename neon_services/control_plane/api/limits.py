@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from neon_services.control_plane.state.model import Refused, State
+from neon_services.control_plane.state.model import Project, Refused, State
 from neon_services.protocols.api_errors import Cause
 
 
@@ -13,6 +13,11 @@ class Limits:
     projects_limit: int = 10_000
     branches_limit: int = 1_000  #: of a project, snapshots included
     max_autoscaling_limit: float = 56.0  #: compute units of an endpoint
+
+    @property
+    def histories_limit(self) -> int:
+        """Each history is a timeline on the project's nodes. None is deleted early, so the API refuses further ones."""
+        return max(10_000, 10 * self.branches_limit)
 
     def check(self, before: State, draft: State, project_id: str) -> None:
         """Refuse a draft in which there is too much, unless that was so before. Raises Refused."""
@@ -30,10 +35,18 @@ class Limits:
         if 0 < new.quota.branches_limit < len(new.branches) + len(new.snapshots) > had:
             text = f"the project's quota of {new.quota.branches_limit} branches and snapshots is reached"
             raise Refused(422, f"{text}: delete one, or ask an administrator", Cause.BRANCHES_LIMIT_EXCEEDED)
+        if old is not None and len(new.timelines) > len(old.timelines) and _histories(new) > self.histories_limit:
+            text = f"the project keeps {self.histories_limit} histories of branches, with the deleted and the replaced ones"
+            fix = "delete branches with hard_delete, or shorten history_retention_seconds"
+            raise Refused(422, f"{text}: {fix}", Cause.BRANCHES_LIMIT_EXCEEDED)
         for endpoint_id, endpoint in new.endpoints.items():
             known = None if old is None else old.endpoints.get(endpoint_id)
             if endpoint.compute_units > max(self.max_autoscaling_limit, known.compute_units if known else 0):
                 raise Refused(422, f"an endpoint may have {self.max_autoscaling_limit:g} compute units at most")
+
+
+def _histories(project: Project) -> int:
+    return sum(1 + len(branch.former_timelines) for branch in project.holders_of_timelines())
 
 
 def _count(state: State) -> int:

@@ -10,6 +10,7 @@ from neon_services.control_plane.api.branches import BranchHandlers
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.catalogs import catalog_of
 from neon_services.control_plane.state.model import PAST_PREFIX, Branch, Endpoint, Refused
+from neon_services.protocols.catalogs import UNASSIGNED
 
 IDLE_TIMEOUT_S = 60
 
@@ -43,6 +44,7 @@ class Past:
             for name, role in (await self._services.catalog(project_id, branch_id)).roles.items()
             if name in then
             and role.verifier.startswith("SCRAM-SHA-256$")
+            and role.verifier != UNASSIGNED
             and not (role.no_login or role.expired)
             and (role.reaches_host or role.superuser or not (then[name].reaches_host or then[name].superuser))
         }

@@ -183,6 +183,9 @@ def _apply_settings(project: Project, settings: dict[str, Any]) -> None:
     if not isinstance(logical, bool) or (project.logical_replication and not logical):
         raise Refused(422, "enable_logical_replication must be true or false, and stays true once it is")
     project.logical_replication = logical
+    project.shares_passwords = settings.pop("share_passwords_with_branches", project.shares_passwords)
+    if not isinstance(project.shares_passwords, bool):
+        raise Refused(422, "settings.share_passwords_with_branches must be true or false")
     if unknown := next((name for name, value in settings.items() if value), None):
         raise Refused(422, f"settings.{unknown} is not supported: omit it")
 

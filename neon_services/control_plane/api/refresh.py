@@ -151,7 +151,7 @@ class RefreshHandlers:
                 if recorded_verifiers(draft.branch(branch_id)) != recorded:
                     raise Refused(423, "a role of the branch was changed meanwhile: try again")
                 _swap(draft, branch_id, copy_id)
-                take_over(draft.branch(branch_id), passwords)
+                take_over(draft.branch(branch_id), passwords, "copy")
 
             return swap
 

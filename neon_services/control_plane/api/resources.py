@@ -46,6 +46,9 @@ class AllowedIps(TypedDict):
 class ProjectSettings(TypedDict, total=False):
     allowed_ips: AllowedIps
     enable_logical_replication: Annotated[bool, about("Sets wal_level to logical. It cannot be turned off again.")]
+    share_passwords_with_branches: Annotated[
+        bool, about("New branches keep the passwords of an unprotected source, and so can open it. Neon has no such field.")
+    ]
     preload_libraries: Annotated[dict[str, Any], shaped_like(PreloadWish)]
     quota: Annotated[dict[str, Any], shaped_like(Quota, "Only an admin changes it. Absent fields keep their values.")]
 

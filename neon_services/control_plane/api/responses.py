@@ -13,8 +13,6 @@ from neon_services.control_plane.api.middleware import format_time
 from neon_services.control_plane.state.consumption import MONTHLY
 from neon_services.control_plane.state.history import origin_of
 from neon_services.control_plane.state.model import (
-    BRANCH_RECOVERY_WINDOW_S,
-    RECOVERY_WINDOW_S,
     Branch,
     Database,
     Endpoint,
@@ -115,6 +113,7 @@ def project(project_id: str, found: Project, front: Front, usage: ProjectUsage |
         "settings": {
             "allowed_ips": {"ips": found.allowed_ips, "protected_branches_only": False},
             "enable_logical_replication": found.logical_replication,
+            "share_passwords_with_branches": found.shares_passwords,
             "preload_libraries": _preload(found.preload or Preload()),
         },
         "default_endpoint_settings": found.endpoint_defaults,
@@ -131,7 +130,7 @@ def project(project_id: str, found: Project, front: Front, usage: ProjectUsage |
     if found.is_exhausted(now):
         body["quota_exceeded"] = found.exhausted
     if found.recoverable_until:
-        body["deleted_at"] = format_time(found.recoverable_until - RECOVERY_WINDOW_S)
+        body["deleted_at"] = format_time(found.recoverable_until - found.recovery_window_s)
         body["recoverable_until"] = format_time(found.recoverable_until)
     if sizes := usage.sizes(found):
         body["stored_size"] = sum(one.stored_bytes for one in sizes.values())
@@ -196,7 +195,7 @@ def deleted_branch(project_id: str, branch_id: str, owner: Project) -> resources
     deleted = owner.deleted_branches[branch_id]
     recovery: resources.Recovery = {
         "deleted_at": format_time(deleted.deleted_at),
-        "recoverable_until": format_time(deleted.deleted_at + BRANCH_RECOVERY_WINDOW_S),
+        "recoverable_until": format_time(owner.recoverable_until_of(deleted)),
         "deletion_method": "ttl" if deleted.has_expired else "user",
     }
     return branch(project_id, branch_id, deleted.branch, owner) | {"recovery": recovery}

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from neon_services.control_plane.api.authorization import require_use
 from neon_services.control_plane.api.branches import BranchHandlers, BranchResult, RestoreBody, check_free
-from neon_services.control_plane.api.copies import Copy, branch_off, plan_copy
+from neon_services.control_plane.api.copies import branch_off, plan_copy
 from neon_services.control_plane.api.middleware import read_body
 from neon_services.control_plane.api.postgres_settings import check_for_timeline
 from neon_services.control_plane.api.services import Services, add_operation
@@ -17,8 +17,8 @@ from neon_services.control_plane.state.catalog_changes import abandon_changes
 from neon_services.control_plane.state.configuration import inheritable_settings
 from neon_services.control_plane.state.history import former_timelines, replace_timeline
 from neon_services.control_plane.state.ids import new_id
-from neon_services.control_plane.state.model import Branch, Project, Refused, State
-from neon_services.control_plane.state.passwords import take_over
+from neon_services.control_plane.state.model import Branch, Project, State
+from neon_services.control_plane.state.passwords import set_aside
 from neon_services.control_plane.state.rights import derive
 from neon_services.ground.openapi import route
 
@@ -43,13 +43,9 @@ class RestoreHandlers:
         require_use(request, source_id)
         _check(services.log.state.project(project_id), branch_id, wish)
         point = await self._branches.point(project_id, source_id, wish.source_lsn, wish.source_timestamp)
+        await _confirm_commits(services, project_id, branch_id)
         await check_for_timeline(services, project_id, branch_id, point.timeline)
         copy = await plan_copy(services, project_id, source_id, point, onto=branch_id)
-        # The kept branch loses the protection, so that it can be deleted, and with it the protected passwords.
-        kept_copy = None
-        if wish.preserve_under_name and services.log.state.project(project_id).branch(branch_id).protected:
-            end = await self._branches.point(project_id, branch_id, None, None)
-            kept_copy = await plan_copy(services, project_id, branch_id, end)
 
         def restore(state: State) -> str:
             project, now = state.project(project_id), time.time()
@@ -58,15 +54,12 @@ class RestoreHandlers:
             timeline = branch_off(state, project, source, point)
             abandon_changes(project, branch, f"branch {branch.name} was restored first")
             before = present_state(project, branch_id)
-            copy.apply(project, branch)
+            copy.apply(project, branch, restores=True)
             branch.restores_other |= bool(branch.restores) and source_id not in (branch_id, branch.restores)
             replace_timeline(project, branch, timeline, now)
             if wish.preserve_under_name:
                 derive(project, before, branch_id)
-                keep(project, kept_id, replace(before, name=check_free(project, wish.preserve_under_name)), kept_copy, now)
-                for child in project.children_of(branch_id):
-                    project.branches[child].parent = kept_id
-                branch.parent = kept_id
+                keep(project, kept_id, replace(before, name=check_free(project, wish.preserve_under_name)), now)
             branch.parent_lsn, branch.parent_time = wish.source_lsn or "", wish.source_timestamp or ""
             branch.last_reset_at = branch.updated_at = now
             if branch.expires_at:
@@ -75,6 +68,7 @@ class RestoreHandlers:
                 endpoint.must_stop = True
             operation_id = add_operation(project, "create_timeline", branch=branch_id)
             project.operations[operation_id].warning = point.warning
+            finish_when_serving(project, branch_id, operation_id)
             return operation_id
 
         operation = await services.change(project_id, f"restore branch {branch_id} from {source_id}", restore)
@@ -88,9 +82,15 @@ def _check(project: Project, branch_id: str, wish: RestoreBody) -> Branch:
     project.refuse_if_following(branch_id, "it cannot be restored")
     if source.timeline not in (branch.timeline, *former_timelines(project, branch)):
         check_unprotected(branch, "it cannot be reset from another branch")
-    if not wish.preserve_under_name and (source is branch or branch.protected or project.children_of(branch_id)):
-        raise Refused(422, "preserve_under_name is needed: the branch is restored from itself, is protected, or has children")
     return branch
+
+
+async def _confirm_commits(services: Services, project_id: str, branch_id: str) -> None:
+    """After a crash, only a compute can confirm the last commits, and none starts on a replaced timeline. Raises NodeError."""
+    state = services.log.state
+    project = state.project(project_id)
+    if project.timelines[timeline := project.branch(branch_id).timeline].ready:
+        await services.timelines.last_commit(state, project, timeline, may_wake=True)
 
 
 def present_state(project: Project, branch_id: str) -> Branch:
@@ -102,13 +102,18 @@ def present_state(project: Project, branch_id: str) -> Branch:
     return before
 
 
-def keep(project: Project, kept_id: str, kept: Branch, copy: Copy | None, now: float) -> None:
-    """Add such a copy to a draft. That of a protected branch needs the passwords of ``copy``. Raises Refused."""
-    if kept.protected and copy is None:
-        raise Refused(423, "the branch became protected meanwhile: try again")
+def keep(project: Project, kept_id: str, kept: Branch, now: float) -> None:
+    """Add such a copy to a draft. It loses the protection, so that it can be deleted."""
+    set_aside(project, kept)
     kept.default = kept.protected = False
-    kept.restores = ""
+    kept.restores, kept.expires_at, kept.ttl_s = "", 0, 0
     kept.schedule = []
     kept.created_at = kept.updated_at = now
-    take_over(kept, copy.passwords if copy else None)  # the restored branch goes on under its name, also towards publishers
     project.branches[kept_id] = kept
+
+
+def finish_when_serving(project: Project, branch_id: str, operation_id: str) -> None:
+    """Let the operation of a restore in a draft wait until the branch's endpoint has started on the restored data."""
+    primary, takeover = project.endpoints.get(project.primary_of(branch_id) or ""), project.branch(branch_id).takeover
+    if primary and takeover and not (primary.disabled or project.is_exhausted(time.time())):
+        takeover.operation = operation_id

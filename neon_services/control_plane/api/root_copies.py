@@ -72,7 +72,7 @@ class RootCopy:
         branch = replace(child, timeline=timeline_id, parent="", parent_lsn="", parent_time="", catalog_changes={})
         branch.inherited_settings = child.inherited_settings | {RELEASE_GUARD: "on"}
         branch.filling = Filling(child.timeline, now + LEASE_S + SETTLE_S, self._masking.refreshes)
-        take_over(branch, self._catalog.roles)
+        take_over(branch, self._catalog.roles, "copy")
         return branch
 
     async def fill(self, operation_id: str) -> None:

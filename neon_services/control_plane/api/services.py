@@ -83,6 +83,7 @@ class Services:
                 if deleted:
                     await self.reconciler.stop_deleted(project_id, deleted)
                 await self.reconciler.reconcile(project_id, has_just_decided=not deleted)
+                await self.reconciler.start_restored(project_id)
             except NeonError as error:
                 log.warning("%s continues in the background: %s", what, error)
 

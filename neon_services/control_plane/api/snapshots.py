@@ -20,14 +20,15 @@ from neon_services.control_plane.api.copies import Copy, Point, branch_off, plan
 from neon_services.control_plane.api.endpoints import EndpointHandlers
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body, read_time
 from neon_services.control_plane.api.postgres_settings import check_for_timeline
+from neon_services.control_plane.api.restore import finish_when_serving, present_state
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.reconcile.removal import check_unprotected
 from neon_services.control_plane.state.catalog_changes import abandon_changes, copy_catalog
 from neon_services.control_plane.state.configuration import inheritable_settings, keep_settings
-from neon_services.control_plane.state.history import former_timelines
+from neon_services.control_plane.state.history import arrival_at, history_until
 from neon_services.control_plane.state.ids import new_id
-from neon_services.control_plane.state.model import Branch, Missing, Project, Refused, State
-from neon_services.control_plane.state.passwords import take_over
+from neon_services.control_plane.state.model import Branch, DeletedBranch, Missing, Project, Refused, State
+from neon_services.control_plane.state.passwords import set_aside, take_over
 from neon_services.control_plane.state.rights import derive, is_restricted
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
@@ -210,6 +211,7 @@ class SnapshotHandlers:
                 _move_keys(state, target, branch_id)
                 _take_place(project, branch_id, None, copy)
             operation = add_operation(project, "create_branch", branch=branch_id)
+            finish_when_serving(project, branch_id, operation)
 
         await self._services.change(project_id, f"restore snapshot {snapshot_id}", restore)
         endpoints = list(self._services.log.state.project(project_id).endpoints_of(branch_id))
@@ -233,9 +235,11 @@ class SnapshotHandlers:
             nonlocal operation
             project = state.project(project_id)
             copy.check(project)
+            _keep_own_history(state, project, branch_id)
             _move_keys(state, project.branch(branch_id).restores, branch_id)
             _take_place(project, branch_id, wish.name, copy)
             operation = add_operation(project, "apply_config", branch=branch_id)
+            finish_when_serving(project, branch_id, operation)
 
         await self._services.change(project_id, f"finalize the restore of {branch_id}", finalize)
         return {"operations": self._services.operations(project_id, [operation])}
@@ -267,6 +271,19 @@ def _check_restores(project: Project, branch_id: str) -> Branch:
     return branch
 
 
+def _keep_own_history(state: State, project: Project, branch_id: str) -> None:
+    """A finalized branch takes over another's history, so what it held under its own name becomes a deleted branch."""
+    branch, now = _check_restores(project, branch_id), time.time()
+    preview = present_state(project, branch_id)
+    preview.former_timelines, preview.restores = history_until(project, branch, now), ""
+    preview.timeline = branch_off(state, project, branch, Point(branch.timeline, ""))
+    abandon_changes(project, preview, f"branch {branch.name} was finalized first")
+    set_aside(project, preview)
+    preview.default = preview.protected = False
+    derive(project, preview, branch_id)
+    project.deleted_branches[new_id("br-")] = DeletedBranch(preview, now)
+
+
 def _move_keys(state: State, old_id: str, branch_id: str) -> None:
     """A key for one branch follows the name, or its requests would go on with the discarded data."""
     for key_id in [i for i, key in dict.items(state.narrow_keys) if key.branch == old_id]:
@@ -285,7 +302,7 @@ def _take_place(project: Project, branch_id: str, old_name: str | None, copy: Co
     branch.source, old.source = old.source, branch_id
     branch.parent, branch.parent_lsn, branch.parent_time = old.parent, old.parent_lsn, old.parent_time
     old.parent = old.parent_lsn = old.parent_time = ""
-    for other in (*project.branches.values(), *project.snapshots.values()):  # they follow the name
+    for other in project.holders_of_timelines():  # they follow the name
         other.parent = branch_id if other.parent == old_id else other.parent
         other.source = branch_id if other.source == old_id else other.source
         other.restores = branch_id if other.restores == old_id else other.restores
@@ -299,10 +316,10 @@ def _take_place(project: Project, branch_id: str, old_name: str | None, copy: Co
     # It gets the passwords and the history of the old one, and so the same users.
     branch.owners_only, branch.approved_rules = old.owners_only, old.approved_rules
     branch.schedule, branch.scheduled_until, old.schedule = old.schedule, old.scheduled_until, []
-    branch.former_timelines = former_timelines(project, old) | {old.timeline: time.time()}
+    branch.former_timelines = history_until(project, old, time.time())
     abandon_changes(project, old, f"branch {name} was restored first")
-    take_over(branch, copy.passwords)
-    take_over(old, None)
+    take_over(branch, copy.passwords, *arrival_at(project, branch))
+    set_aside(project, old)
     keep_settings(project, old_id)
     for endpoint in project.endpoints.values():  # those of the two branches change places
         if endpoint.branch in (old_id, branch_id):

@@ -8,11 +8,13 @@ from aiohttp import web
 from neon_services.control_plane.api.authorization import CALLER
 from neon_services.control_plane.api.branches import BranchHandlers, BranchWish, NewBranchBody
 from neon_services.control_plane.api.catalog import reveal
+from neon_services.control_plane.api.catalog_work import with_own_password
 from neon_services.control_plane.api.endpoints import EndpointWish
 from neon_services.control_plane.api.middleware import format_time
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Branch, Refused, State
 from neon_services.control_plane.state.passwords import known_password
+from neon_services.protocols.catalogs import UNASSIGNED
 from neon_services.protocols.row_history import Live
 
 _TRIAL_LIFE_S = 86400
@@ -46,16 +48,20 @@ class UndoLogin:
         return self.request.match_info["project"]
 
     async def _password(self, branch_id: str) -> str:
-        """The stored one comes first, because the child of a protected branch has its own. Raises Refused."""
-        role, seal = (await self.services.catalog(self._project_id, branch_id)).public_roles[self.role], self.services.seal
-        if (stored := known_password(self.role, role, seal)) is None and not self.given_password:
+        """The stored one comes first, because a trial's branch has passwords of its own. Raises Refused."""
+        services = self.services
+        role = (await services.catalog(self._project_id, branch_id)).public_roles[self.role]
+        if role.verifier != UNASSIGNED and known_password(self.role, role, services.seal) is None:
+            if self.given_password:
+                return self.given_password
             raise Refused(
                 412, f"the password of role {self.role} is not stored: pass it as password, or to neon-admin as PGPASSWORD"
             )
         if CALLER not in self.request:
-            return stored or self.given_password or ""
+            role = await with_own_password(services, self._project_id, branch_id, self.role, role)
+            return known_password(self.role, role, services.seal) or ""
         try:
-            return reveal(self.request, branch_id, self.role, role, seal)
+            return await reveal(services, self.request, branch_id, self.role, role)
         except Refused:
             if self.given_password:
                 return self.given_password

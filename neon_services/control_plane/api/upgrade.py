@@ -189,10 +189,6 @@ class _Run:
     async def _finalize(self, work: UpgradeWork) -> None:
         services = self._services
         await work.make_timeline(lsn := await work.pause_writes())
-        project, upgrade = work.find(services.log.state)
-        kept_copy = None
-        if project.branch(self._branch_id).protected:  # as in a restore
-            kept_copy = await plan_copy(services, self._project_id, self._branch_id, Point(upgrade.source, lsn))
         if await work.last_lsn() != lsn:
             raise Refused(409, "a compute that the control plane does not run has written to the branch: stop it")
 
@@ -203,7 +199,7 @@ class _Run:
                 raise Refused(423, "a role or database of the branch is being changed: try again")
             kept.name, kept.parent, kept.parent_lsn, kept.parent_time = self._added_name(project), self._branch_id, lsn, ""
             derive(project, kept, self._branch_id)
-            keep(project, self._added_id, kept, kept_copy, now)
+            keep(project, self._added_id, kept, now)
             replace_timeline(project, branch, upgrade.timeline, now)
             branch.updated_at = now
             for endpoint in project.endpoints_of(self._branch_id).values():

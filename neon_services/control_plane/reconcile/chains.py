@@ -29,9 +29,7 @@ def to_detach(project: Project, now: float) -> str | None:
     children = Counter(one.ancestor for one in timelines.values())
     expired_at, unwanted = now - project.history_retention_s, set(project.unwanted_timelines())
     branches = project.holders_of_timelines()
-    named = {branch.timeline for branch in branches}
-    # A restore from an old snapshot makes the timeline that served until today an ancestor of that snapshot's.
-    named |= {i for branch in branches for i, until in branch.former_timelines.items() if until > expired_at}
+    named = {i for branch in branches for i in (branch.timeline, *branch.former_timelines)}
     for timeline_id, timeline in reversed(timelines.items()):  # the newest frees the most
         if timeline.ready and 0 < timeline.created_at <= expired_at and timeline_id not in unwanted:
             freed, ancestor = 0, timeline.ancestor

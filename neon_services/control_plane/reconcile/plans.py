@@ -3,8 +3,8 @@
 Requests may land late, when others have been carried out since, and two control planes may do the same work at once. So nodes
 are asked what they have, and what differs from the log is done again; and what is deleted is deleted once more after a while.
 
-Invariants: a step is planned until the log says that it is done. A timeline is deleted only when no branch points to it and
-none begins in it. A pageserver keeps a tenant that has moved until no running compute reads from it.
+Invariants: a step is planned until the log says that it is done. A timeline is deleted only when it is in no branch's
+history and none begins in it. A pageserver keeps a tenant that has moved until no running compute reads from it.
 """
 
 import math
@@ -17,6 +17,7 @@ from typing import Any
 from neon_services.control_plane.nodes.attachments import pageserver_connstring
 from neon_services.control_plane.nodes.heartbeats import Seen
 from neon_services.control_plane.state.endpoints import not_yet_stopped
+from neon_services.control_plane.state.history import end_predecessor
 from neon_services.control_plane.state.model import PAST_PREFIX, Project, State, Timeline
 from neon_services.protocols.row_history import JOB_PREFIX
 
@@ -315,6 +316,7 @@ def mark(state: State, project_id: str, done: list[Step], missing: dict[str, lis
             case CreateTimeline(timeline) if timeline in project.timelines and not project.timelines[timeline].ready:
                 created = project.timelines[timeline]  # with the members that were asked: they stay until it is ready
                 created.ready, created.safekeepers_missing = True, missing[timeline]
+                end_predecessor(project, timeline, time.time())
             case CompleteTimeline(timeline, safekeeper) if timeline in project.timelines:
                 others = [other for other in project.timelines[timeline].safekeepers_missing if other != safekeeper]
                 project.timelines[timeline].safekeepers_missing = others

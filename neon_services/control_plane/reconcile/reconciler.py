@@ -278,6 +278,34 @@ class Reconciler:
             if failure is not None:
                 raise failure
 
+    async def start_restored(self, project_id: str) -> None:
+        """Start the endpoints that restores wait for, ahead of the next round. Raises NodeError."""
+        project = self._log.state.projects.get(project_id)
+        for endpoint_id, endpoint in project.endpoints.items() if project else ():
+            assert project is not None
+            takeover = project.branches[endpoint.branch].takeover
+            if takeover and takeover.operation and not endpoint.read_only:
+                await self._change_catalog(project_id, project, endpoint_id)
+
+    async def _change_catalog(self, project_id: str, project: Project, endpoint_id: str) -> None:
+        """A restore fails if Postgres refuses to start on its data. Raises NodeError."""
+        branch_id = project.endpoints[endpoint_id].branch
+        takeover = project.branches[branch_id].takeover
+        try:
+            await self._computes.wake(project_id, endpoint_id)
+        except NodeError as error:
+            if error.may_pass or takeover is None or not takeover.operation:
+                raise
+            reason = f"the branch was restored, but cannot start: {error.reason}. Fix that, or restore it to another time"
+
+            def fail(draft: State) -> None:
+                changed = draft.stored_project(project_id)
+                if (due := changed.branch(branch_id).takeover) and due.number == takeover.number:
+                    changed.finish(due.operation, reason, 422)
+                    due.operation = ""
+
+            await self._log.decide(f"the restored branch {branch_id} cannot start", fail)
+
     async def stop_deleted(self, project_id: str, hosts: dict[str, str]) -> None:
         """``hosts``: by deleted endpoint. This takes no lock, so a silent host delays no other change. Rounds retry."""
         steps: list[Step] = [RemoveEndpoint(endpoint_id, host) for endpoint_id, host in hosts.items()]
@@ -334,8 +362,10 @@ class Reconciler:
                 await self._timelines.complete(state, project, timeline, safekeeper, lost)
             case StopEndpoint(endpoint_id):
                 await self._computes.stop_stray(state, project, endpoint_id)
-            case TellEndpoint(endpoint_id) | ChangeCatalog(endpoint_id):
+            case TellEndpoint(endpoint_id):
                 await self._computes.wake(project_id, endpoint_id)
+            case ChangeCatalog(endpoint_id):
+                await self._change_catalog(project_id, project, endpoint_id)
             case ConfigureEndpoint(endpoint_id):
                 await self._configure(state, project_id, project, endpoint_id)
             case RemoveEndpoint(endpoint_id, host):

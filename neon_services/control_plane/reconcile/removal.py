@@ -9,9 +9,8 @@ from neon_services.control_plane.state.catalog_changes import abandon_changes
 from neon_services.control_plane.state.endpoints import ensure_endpoint as ensure_endpoint
 from neon_services.control_plane.state.endpoints import move_endpoint
 from neon_services.control_plane.state.endpoints import remove_endpoint as remove_endpoint
-from neon_services.control_plane.state.history import former_timelines, heirs_of
+from neon_services.control_plane.state.history import expired_history
 from neon_services.control_plane.state.model import (
-    BRANCH_RECOVERY_WINDOW_S,
     RECOVERY_WINDOW_S,
     Branch,
     DeletedBranch,
@@ -20,6 +19,7 @@ from neon_services.control_plane.state.model import (
     Refused,
     State,
 )
+from neon_services.control_plane.state.moved_parents import has_moved_parents, restore_parents
 from neon_services.control_plane.state.placement import (
     choose_compute_host,
     choose_pageserver,
@@ -27,8 +27,6 @@ from neon_services.control_plane.state.placement import (
     usable_compute_hosts,
 )
 from neon_services.protocols.api_errors import Cause
-
-DELETED_BRANCHES_MAX = 200  #: recoverable ones, of a project: each keeps a timeline on its nodes
 
 
 def carry_changes_on(state: State, project: Project, now: float, fallback: str = "") -> None:
@@ -62,11 +60,13 @@ def _any_expired(project: Project, now: float) -> bool:
         return True
     if any(filling.until <= now for filling in project.fillings().values()) or _unrecoverable(project, now):
         return True
+    if expired_history(project, now) or has_moved_parents(project):
+        return True
     return any(0 < branch.expires_at <= now for branch in (*project.branches.values(), *project.snapshots.values()))
 
 
 def _unrecoverable(project: Project, now: float) -> list[str]:
-    return [i for i, deleted in project.deleted_branches.items() if deleted.deleted_at + BRANCH_RECOVERY_WINDOW_S <= now]
+    return [i for i, deleted in project.deleted_branches.items() if project.recoverable_until_of(deleted) <= now]
 
 
 def _has_abandoned_upgrade(project: Project, now: float) -> bool:
@@ -82,6 +82,8 @@ def _spent_endpoints(project: Project, now: float) -> list[str]:
 def expire_branches(state: State, now: float) -> None:
     """Delete from a draft what has expired. A branch that others need by now stays."""
     for project in [state.projects[i] for i, project in state.peek() if _any_expired(project, now)]:
+        if has_moved_parents(project):
+            restore_parents(project)
         if 0 < project.recoverable_until <= now:
             purge_project(project)
         if _has_abandoned_upgrade(project, now):
@@ -97,6 +99,8 @@ def expire_branches(state: State, now: float) -> None:
                 delete_recoverably(project, branch_id, now, has_expired=True)
         for branch_id in _unrecoverable(project, now):
             del project.deleted_branches[branch_id]
+        for branch, timeline in expired_history(project, now):
+            del branch.former_timelines[timeline]
 
 
 def abandon_filling(project: Project, branch_id: str, reason: str, status: int) -> None:
@@ -116,22 +120,13 @@ def delete_branch(project: Project, branch_id: str) -> None:
             422, f"branch {branch.name} is the default branch: make another one the default first", Cause.BRANCH_IS_DEFAULT
         )
     project.refuse_if_following(branch_id, "it cannot be deleted")
-    heirs = heirs_of(project, branch_id)
-    # A restore has put the restored branch and its children below the branch that it kept; that is no reason to keep it.
-    children = [i for i in project.children_of(branch_id) if i not in heirs]
-    if own := [i for i in children if not heirs or project.branches[i].created_at > branch.created_at]:
+    if children := project.children_of(branch_id):
         raise Refused(
             422,
-            f"branch {branch.name} has children, such as {project.branches[own[0]].name}: delete those first",
+            f"branch {branch.name} has children, such as {project.branches[children[0]].name}: delete those first",
             Cause.BRANCH_HAS_CHILDREN,
         )
     check_unprotected(branch, "it cannot be deleted")
-    for child in children:
-        project.branches[child].parent = _former_parent(project, heirs, project.branches[child].created_at)
-    for heir in heirs:
-        restored = project.branches[heir]
-        restored.former_timelines = former_timelines(project, restored)
-        restored.parent, restored.parent_lsn, restored.parent_time = branch.parent, branch.parent_lsn, branch.parent_time
     for endpoint_id in project.endpoints_of(branch_id):
         remove_endpoint(project, endpoint_id)
     abandon_changes(project, branch, f"branch {branch.name} was deleted first")
@@ -141,22 +136,20 @@ def delete_branch(project: Project, branch_id: str) -> None:
 
 
 def delete_recoverably(project: Project, branch_id: str, now: float, *, has_expired: bool = False) -> None:
-    """The same, but keep the branch's timeline and endpoints for a day, if it has its data. Raises Refused."""
+    """The same, but keep the branch's timeline and endpoints for a recovery, if it has any data. Raises Refused."""
     branch = project.branch(branch_id)
     endpoints = {i: project.endpoints[i] for i in project.public_endpoints(branch_id)}
-    has_data = project.timelines[branch.timeline].ready and not branch.filling
+    has_data = (project.timelines[branch.timeline].ready or branch.former_timelines) and not branch.filling
     delete_branch(project, branch_id)
     if has_data:
         project.deleted_branches[branch_id] = DeletedBranch(branch, now, endpoints, has_expired)
-    for oldest in list(project.deleted_branches)[:-DELETED_BRANCHES_MAX]:
-        del project.deleted_branches[oldest]
 
 
 def recover_branch(state: State, project: Project, branch_id: str, now: float) -> None:
     """Take that deletion back in a draft. Raises Refused, NoRoom."""
     deleted = project.deleted_branches.pop(branch_id)
     branch = deleted.branch
-    if branch.timeline not in project.timelines or project.timelines[branch.timeline].deleted_at:
+    if not project.has_timeline(branch.timeline):
         raise Refused(
             409, f"branch {branch.name} cannot be recovered: a control plane of an earlier release has deleted its data"
         )
@@ -178,13 +171,6 @@ def _bring_back(state: State, project: Project, endpoints: dict[str, Endpoint]) 
             project.endpoints[endpoint_id] = endpoint
 
 
-def _former_parent(project: Project, heirs: dict[str, float], created_at: float) -> str:
-    """The branch that a child was created from, before restores moved the child below a kept branch with these heirs."""
-    heir = next((i for i, until in heirs.items() if created_at <= until), next(reversed(heirs)))
-    later = heirs_of(project, heir)
-    return _former_parent(project, later, created_at) if later else heir
-
-
 def check_unprotected(branch: Branch, consequence: str) -> None:
     """Raises Refused for a protected branch."""
     if branch.protected:
@@ -200,7 +186,8 @@ def delete_project(project: Project, now: float) -> None:
     project.deleted_endpoints = {i: project.endpoints[i] for i in project.public_endpoints()}
     for endpoint_id in list(project.endpoints):
         remove_endpoint(project, endpoint_id)
-    project.recoverable_until = now + RECOVERY_WINDOW_S
+    project.recovery_window_s = max(RECOVERY_WINDOW_S, project.history_retention_s)
+    project.recoverable_until = now + project.recovery_window_s
 
 
 def recover_project(state: State, project: Project) -> None:

@@ -19,7 +19,16 @@ def due_changes(branch: Branch) -> list[Change]:
     """For the specification of the branch's compute, in order."""
     found = [_change(int(number), change, branch) for number, change in branch.catalog_changes.items()]
     if (takeover := branch.takeover) is not None:
-        found.append(Change(takeover.number, "take_over", verifiers=takeover.verifiers))
+        found.append(
+            Change(
+                takeover.number,
+                "take_over",
+                verifiers=takeover.verifiers,
+                verifier=takeover.other_verifiers,
+                arrival=takeover.arrival,
+                own_timelines=takeover.own_timelines,
+            )
+        )
     return sorted(filter(None, found), key=lambda change: change.id)
 
 
@@ -56,6 +65,7 @@ def _change(number: int, change: CatalogChange, branch: Branch) -> Change | None
 def settle(project: Project, branch: Branch, outcomes: Mapping[int, Outcome]) -> None:
     """Take the changes that a compute has applied or refused out of a draft."""
     if branch.takeover is not None and branch.takeover.number in outcomes:
+        project.finish(branch.takeover.operation)
         branch.takeover = None
     for number, change in sorted(branch.catalog_changes.items(), key=lambda item: int(item[0])):
         outcome = outcomes.get(int(number))
@@ -93,7 +103,7 @@ def copy_catalog(source: Branch, copy: Branch, *, of_the_past: bool) -> None:
     """Give a branch of a draft the records of the one that its data come from, and the changes that those data still lack."""
     due, takeover = dict(source.catalog_changes), source.takeover  # the two may be one branch
     copy.roles, copy.databases, copy.catalog_changes = dict(source.roles), dict(source.databases), {}
-    copy.takeover = takeover and Takeover(takeover.number, takeover.verifiers)
+    copy.takeover = takeover and Takeover(takeover.number, takeover.verifiers, takeover.other_verifiers, "copy")
     for number, change in due.items():
         # What is about to be deleted was there in the past, and may be the reason to go back.
         if not change.login and (not of_the_past or (not change.tentative and change.kind in ("role", "database"))):
@@ -105,4 +115,6 @@ def abandon_changes(project: Project, branch: Branch, reason: str) -> None:
     """Fail the operations of changes that clients wait for: the branch of a draft is deleted or gets other data."""
     for operation in branch.awaited():
         project.finish(operation, reason, 409)
+    if branch.takeover is not None:
+        branch.takeover.operation = ""
     branch.catalog_changes = {number: change for number, change in branch.catalog_changes.items() if not change.operation}

@@ -84,4 +84,4 @@ def _merge(branch: Branch, stored: StoredCatalog) -> Catalog:
 def _replace_passwords(catalog: Catalog, branch: Branch) -> None:
     if branch.takeover is not None and (verifiers := branch.takeover.verifiers) is not None:
         for name, role in catalog.roles.items():
-            catalog.roles[name] = replace(role, verifier=verifiers.get(name, ""))
+            catalog.roles[name] = replace(role, verifier=verifiers.get(name, role.verifier and branch.takeover.other_verifiers))

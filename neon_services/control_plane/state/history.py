@@ -1,52 +1,73 @@
 """Which timeline a branch's name meant at an earlier time. Pure.
 
-A restore puts a new timeline under the name. The old one stays for as long as a kept branch points to it or the new one begins
-in it, and that long the branch can be restored to its times again, also to those that the first restore undid.
+A restore, reset or refresh puts a new timeline under the name. The replaced timeline stays for the project's retention period,
+so the branch can be restored to any of its times again, also to those that a restore has undone.
 """
 
 import itertools
 
 from neon_services.control_plane.state.model import Branch, Project
+from neon_services.protocols.catalogs import Arrival
 
 
 def former_timelines(project: Project, branch: Branch) -> dict[str, float]:
     """The timelines that a branch pointed to and that are still there, oldest first, each with the time it was replaced."""
-    former = branch.former_timelines
-    kept = project.branches.get(branch.parent)
-    if not former and kept is not None and kept.created_at == branch.last_reset_at:  # restored by release d8bc684
-        former = former_timelines(project, kept) | {kept.timeline: branch.last_reset_at}
-    there = project.timelines.keys() - project.unwanted_timelines() if former else set()
-    return {timeline: until for timeline, until in former.items() if timeline in there}
+    return {timeline: until for timeline, until in branch.former_timelines.items() if project.has_timeline(timeline)}
 
 
 def timeline_at(project: Project, branch: Branch, moment: float) -> str | None:
-    """None when the branch did not exist yet, or that part of its history was deleted."""
+    """None when the branch did not exist yet, or that part of its history has expired."""
     for timeline, until in (*former_timelines(project, branch).items(), (branch.timeline, float("inf"))):
         if project.timelines[timeline].created_at <= moment < until:
             return timeline
     return None
 
 
+def history_until(project: Project, branch: Branch, now: float) -> dict[str, float]:
+    """The former timelines of a branch once its present one is replaced. A timeline that never served has no history."""
+    return former_timelines(project, branch) | ({branch.timeline: now} if project.timelines[branch.timeline].ready else {})
+
+
 def replace_timeline(project: Project, branch: Branch, timeline: str, now: float) -> None:
     """Point a branch of a draft to another timeline."""
-    branch.former_timelines = former_timelines(project, branch) | {branch.timeline: now}
-    branch.timeline = timeline
+    branch.former_timelines, branch.timeline = history_until(project, branch, now), timeline
 
 
-def heirs_of(project: Project, kept_id: str) -> dict[str, float]:
-    """The children that had this branch's timeline until a restore, each with its time, earliest first.
+def end_predecessor(project: Project, timeline: str, now: float) -> None:
+    """Record in a draft that a new timeline serves from now on.
 
-    An ordinary branch has none, a kept branch one. There are more when the branch that was restored was itself a kept one.
+    The compute of the replaced timeline committed until it was stopped, which was some time after the decision.
     """
-    timeline = project.branches[kept_id].timeline
-    replaced = {i: former_timelines(project, project.branches[i]).get(timeline, 0) for i in project.children_of(kept_id)}
-    return {i: replaced[i] for i in sorted(replaced, key=replaced.__getitem__) if replaced[i]}
+    for branch in project.holders_of_timelines():
+        if branch.timeline == timeline and branch.former_timelines:
+            last = next(reversed(branch.former_timelines))
+            branch.former_timelines[last] = max(branch.former_timelines[last], now)
+
+
+def arrival_at(project: Project, branch: Branch) -> tuple[Arrival, list[str]]:
+    """How restored data arrive at a branch, and the timelines on which it may have connected them to the outside itself."""
+    if not branch.source and not branch.parent:  # it is no copy of another branch
+        return "move", []
+    source = project.branches.get(branch.source)  # a preserved branch shares the earlier history with it
+    shared = {source.timeline, *source.former_timelines} if source else set()
+    return "copy", [timeline for timeline in (*branch.former_timelines, branch.timeline) if timeline not in shared]
+
+
+def expired_history(project: Project, now: float) -> list[tuple[Branch, str]]:
+    """The branches with a timeline that was replaced before the retention period began, each with that timeline.
+
+    A timeline that a preserved branch points to does not expire, so that the restore can still be undone.
+    """
+    holders, begin = project.holders_of_timelines(), now - project.history_retention_s
+    old = [(branch, i) for branch in holders for i, until in branch.former_timelines.items() if until <= begin]
+    preserved = {branch.timeline for branch in holders} if old else set()
+    return [(branch, i) for branch, i in old if i not in preserved]
 
 
 def origin_of(project: Project, branch: Branch) -> tuple[str, float]:
     """The branch whose history this one's data come from, or "", and when they were copied or created.
 
-    After a restore that is not the parent: the preserved state becomes the parent, whatever the source was.
+    After a restore that need not be the parent: a preserved branch has the timeline that the restored one begins in.
     """
     timeline = project.timelines[branch.timeline]
     while timeline.ancestor:

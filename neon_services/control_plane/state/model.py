@@ -2,7 +2,7 @@
 
 A *project* is a tenant. A *branch* is a name that points to a timeline: restoring a branch puts another timeline under the
 name. An *endpoint* is a compute that may be asleep; whether it runs is not in here, because the compute host knows.
-Timelines outlive the branches that pointed to them for as long as others begin in them.
+A timeline outlives the branch that pointed to it for the retention period, and for as long as others begin in it.
 
 Invariants: a project has one default branch; each branch points to a timeline of its project; a timeline is pointed to by at
 most one branch; a branch has at most one read-write endpoint. The generation of a tenant only grows, and each attachment has
@@ -23,12 +23,14 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.branch_copy import Rule
+from neon_services.protocols.catalogs import Arrival
 from neon_services.protocols.follow import Consent, Exclusions, History, Login, Logins, Survey
 
 T = TypeVar("T")
 
 DEFAULT_RETENTION_S = 7 * 86400
-RECOVERY_WINDOW_S = 7 * 86400  # of a deleted project
+#: A deleted project or branch can be recovered for the retention period, and at least for this long.
+RECOVERY_WINDOW_S = 7 * 86400
 BRANCH_RECOVERY_WINDOW_S = 86400
 OPERATIONS_KEPT = 100  # per project
 PAST_PREFIX = "past-"  # of the id of a compute at a fixed LSN, which only its host knows
@@ -167,11 +169,15 @@ class CatalogChange(_Part):
 class Takeover(_Part):
     """What a compute must do before clients connect to data that came from another branch or time.
 
-    It disables subscriptions and scheduled jobs, and with ``verifiers`` replaces all passwords.
+    The fields have the meanings of those in ``protocols.catalogs.Change``.
     """
 
     number: int  # as that of a catalog change
     verifiers: dict[str, str] | None = None
+    other_verifiers: str = ""
+    arrival: Arrival = "import"
+    own_timelines: list[str] = []
+    operation: str = ""  # a restore, which has finished only when the branch serves
 
 
 class Preload(_Part):
@@ -257,7 +263,7 @@ class Branch(_Part):
 
     def awaited(self) -> list[str]:
         """The operations of the changes that clients wait for."""
-        return [change.operation for change in self.catalog_changes.values() if change.operation]
+        return [due.operation for due in (*self.catalog_changes.values(), self.takeover) if due and due.operation]
 
 
 class Endpoint(_Part):
@@ -410,6 +416,7 @@ class Project(_Part):
     fixed: bool = False  # it stays where it is, even on nodes that are gone: a compute that is not ours knows no others
     history_retention_s: int = DEFAULT_RETENTION_S
     logical_replication: bool = False
+    shares_passwords: bool = False  # a new branch keeps the passwords of its source, unless that is protected
     endpoint_defaults: dict[str, Any] = {}
     allowed_ips: list[str] = []
     branches: dict[str, Branch] = {}
@@ -423,6 +430,7 @@ class Project(_Part):
     preload: Preload | None = None  # None: the defaults
     #: Not 0: a client has deleted it. Its data stay until then, and its endpoints are set aside.
     recoverable_until: float = 0
+    recovery_window_s: int = RECOVERY_WINDOW_S  # from that deletion until then
     deleted_endpoints: dict[str, Endpoint] = {}
     deleting: bool = False  # it is being purged
     deleted_at: float = 0  # as that of a timeline
@@ -563,15 +571,24 @@ class Project(_Part):
         """Branches, snapshots, and the deleted branches that can be recovered."""
         return [*self.branches.values(), *self.snapshots.values(), *(one.branch for one in self.deleted_branches.values())]
 
+    def recoverable_until_of(self, deleted: DeletedBranch) -> float:
+        """When the data of a deleted branch are removed."""
+        return deleted.deleted_at + max(BRANCH_RECOVERY_WINDOW_S, self.history_retention_s)
+
     def is_exhausted(self, now: float) -> bool:
         """Whether a quota keeps its computes from running."""
         return self.exhausted_until > now
 
+    def has_timeline(self, timeline_id: str) -> bool:
+        """Whether the timeline's data have not been deleted."""
+        return timeline_id in self.timelines and not self.timelines[timeline_id].deleted_at
+
     def unwanted_timelines(self) -> list[str]:
-        """Timelines that no branch points to and in which no other begins."""
+        """Timelines that are in the history of no branch, and in which no other begins."""
         named = self.holders_of_timelines() if not self.deleting else []
         needed = {branch.timeline for branch in named} | ({self.upgrade.timeline} if self.upgrade else set())
         needed |= {branch.filling.source for branch in named if branch.filling}
+        needed |= {i for branch in named for i in branch.former_timelines if self.has_timeline(i)}
         needed |= {timeline.ancestor for timeline in self.timelines.values() if not timeline.deleted_at}
         return [timeline_id for timeline_id in self.timelines if timeline_id not in needed]
 

@@ -166,6 +166,6 @@ def derive(project: Project, copy: Branch, source_id: str) -> None:
 
 
 def _source_of(project: Project, branch: Branch) -> str:
-    """Earlier releases recorded only the parent, and a restore makes the kept branch the parent of the older one."""
+    """Earlier releases recorded only the parent, and their restores made the kept branch the parent of the older one."""
     parent = project.branches.get(branch.parent)
     return branch.source or (branch.parent if parent and parent.created_at <= branch.created_at else "")

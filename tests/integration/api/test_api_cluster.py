@@ -172,7 +172,7 @@ def test_two_control_planes_take_one_snapshot_and_count_once(whole, second, new_
     assert project.sql("table t", branch=restored) == [(1,)]
     assert [snapshot["manual"] for snapshot in snapshots()] == [False]
 
-    kept = project.restore(source=restored, preserve_under_name="kept")["parent_id"]
+    kept = project.preserve(source=restored)
     assert project.api("GET", f"{project.of()}/backup_schedule") == schedule
     assert project.api("GET", f"{project.of(kept)}/backup_schedule") == {"schedule": []}
 

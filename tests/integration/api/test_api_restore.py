@@ -9,6 +9,8 @@ from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
+SHARING = {"share_passwords_with_branches": True}
+
 
 def rows(project, branch=None):
     return [n for (n,) in project.sql("select n from t order by n", branch=branch)]
@@ -42,7 +44,7 @@ def test_a_time_before_the_first_start_has_the_first_role_and_database(whole):
 
 def test_every_accepted_lsn_starts(new_project):
     """Inside records and page headers, at the ends of pages and segments, and with a prepared change of a role."""
-    project = new_project(default_endpoint_settings={"pg_settings": {"max_prepared_transactions": 1}})
+    project = new_project(default_endpoint_settings={"pg_settings": {"max_prepared_transactions": 1}}, settings=SHARING)
     project.add_role("app")
     project.sql("create table t (n int)", "begin", "alter role app password 'prepared'", "prepare transaction 'p'", role="root")
     ((switched,),) = project.sql("select pg_switch_wal()::text", role="root")
@@ -83,7 +85,7 @@ def test_restores_go_back_and_forth_and_kept_branches_can_be_deleted(new_project
 def test_a_kept_branch_can_itself_be_restored_and_all_kept_branches_deleted(new_project):
     project = new_project()
     project.make_branch("of main")
-    kept = project.restore(source_timestamp=now(), preserve_under_name="kept")["parent_id"]
+    kept = project.preserve(source_timestamp=now())
     of_kept = project.make_branch("of kept", parent_id=kept)
     for name in ("first", "second"):
         project.restore(kept, kept, source_timestamp=now(), preserve_under_name=name)
@@ -97,7 +99,7 @@ def test_a_kept_branch_can_itself_be_restored_and_all_kept_branches_deleted(new_
 
 
 def test_a_restore_revives_no_password(new_project):
-    project = new_project()
+    project = new_project(settings=SHARING)
     old = {OWNER: project.password(), "deleted": project.add_role("deleted"), "by_sql": "old", "locked": "old"}
     project.sql("create role by_sql login password 'old'", "create role locked login password 'old'", role="root")
     moment = now()
@@ -119,7 +121,7 @@ def test_a_restore_revives_no_password(new_project):
 
 
 def test_a_child_never_has_the_passwords_of_its_protected_parent(new_project):
-    project = new_project()
+    project = new_project(settings=SHARING)
     project.sql("create role by_sql login password 'production'", role="root")
     production = {OWNER: project.password(), "by_sql": "production"}
     older = project.make_branch("from before the protection")
@@ -129,7 +131,7 @@ def test_a_child_never_has_the_passwords_of_its_protected_parent(new_project):
     production["later"] = project.add_role("later")
     for branch in (older, child):
         project.restore(branch, project.main)
-    kept = project.restore(source_timestamp=now(), preserve_under_name="kept")["parent_id"]
+    kept = project.preserve(source_timestamp=now())
     project.add_endpoint(kept)
     for branch in (older, child, kept):
         assert not [role for role, password in production.items() if project.logs_in(role, password, branch)]
@@ -139,7 +141,7 @@ def test_a_child_never_has_the_passwords_of_its_protected_parent(new_project):
 
 
 def test_a_reset_keeps_the_childs_passwords(new_project):
-    project = new_project()
+    project = new_project(settings=SHARING)
     inherited = {OWNER: project.password(), "deleted": project.add_role("deleted")}
     child = project.make_branch("child")
     own = project.api("POST", f"{project.of(child)}/roles/{OWNER}/reset_password")["role"]["password"]
@@ -162,11 +164,12 @@ def test_copies_leave_the_publishers_slot_alone(new_project):
     project.work("suspend")
     publisher.sql("insert into t values (2)")
     assert project.sql(state, branch=child) == [(False, None)]
+    assert project.sql("select from pg_subscription where subconninfo ~ 'password'", role="root", branch=child) == []
     project.sql("drop subscription s", role="root", branch=child)
     wait_until(lambda: rows(project) == [1, 2], "main to get the row")
     assert rows(project, child) == [1]
 
-    kept = project.restore(source_timestamp=now(), preserve_under_name="kept")["parent_id"]
+    kept = project.preserve(source_timestamp=now())
     project.add_endpoint(kept)
     assert project.sql(state) == project.sql(state, branch=kept) == [(False, None)]
     project.sql("alter subscription s set (slot_name = 's')", "alter subscription s enable", role="root")
@@ -175,8 +178,9 @@ def test_copies_leave_the_publishers_slot_alone(new_project):
     wait_until(lambda: rows(project) == [1, 2, 3], "the restored branch to go on")
 
 
-def test_a_reset_revives_no_role_that_was_deleted_or_locked_out(new_project):
-    project, names = new_project(), ("on_child", "on_main", "expired", "locked")
+@pytest.mark.parametrize("settings", [{}, SHARING])
+def test_a_reset_revives_no_role_that_was_deleted_or_locked_out(new_project, settings):
+    project, names = new_project(settings=settings), ("on_child", "on_main", "expired", "locked")
     project.sql(*(f"create role {name} login password 'old'" for name in names))
     child = project.make_branch("child")
     project.sql("drop role on_child", "alter role expired valid until '2020-01-01'", "alter role locked nologin", branch=child)
@@ -228,7 +232,7 @@ def test_a_branch_does_not_archive_in_its_parents_name(new_project):
     for branch in (project.main, child):
         project.work("restart", branch)
         assert project.sql(shown, branch=branch) == [("on", "5MB")]
-    kept = project.restore(child, project.main, preserve_under_name="kept")["parent_id"]
+    kept = project.preserve(child, project.main)
     project.add_endpoint(kept)
     project.work("restart", kept)
     assert project.sql(shown, branch=kept) == project.sql(shown, branch=child) == [("off", "5MB")]

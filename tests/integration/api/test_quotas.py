@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import psycopg
 import pytest
 
-from neon_services.control_plane.state.model import BRANCH_RECOVERY_WINDOW_S
+from neon_services.control_plane.state.model import DEFAULT_RETENTION_S
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -148,9 +148,9 @@ def test_a_deleted_branch_can_be_recovered_for_a_day(new_project, whole):
     whole.decide(lambda state: setattr(state.projects[project.id].branches[branch], "expires_at", 1))
     assert wait_until(deleted, "the expiry") == {branch: "ttl"}
 
-    def pass_a_day(state):
-        state.projects[project.id].deleted_branches[branch].deleted_at -= BRANCH_RECOVERY_WINDOW_S
+    def pass_the_retention(state):
+        state.projects[project.id].deleted_branches[branch].deleted_at -= DEFAULT_RETENTION_S
 
-    whole.decide(pass_a_day)
+    whole.decide(pass_the_retention)
     wait_until(lambda: timeline not in str(whole.ask_pageserver("GET", f"/v1/tenant/{tenant}/timeline")), "the deletion")
     assert deleted() == {} and project.refused("POST", f"{project.of(branch)}/recover")[0] == 404

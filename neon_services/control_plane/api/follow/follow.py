@@ -379,8 +379,7 @@ class FollowWork:
                 raise Refused(409, f"project {changed.name} has been cut over already")
             draft.ended_at, draft.is_released, branch.updated_at = now, False, now
             take_latest(changed, follow)
-            if follow.is_logical or roles is not None:
-                take_over(branch, roles)  # which also drops a logical follower's subscription
+            take_over(branch, roles, "move")  # which also drops a logical follower's subscription
             if not follow.is_logical:
                 replace_timeline(changed, branch, branch_off(state, changed, branch, Point(follow.timeline, end)), now)
             return add_operation(changed, "apply_config" if follow.is_logical else "create_timeline", branch=follow.branch)

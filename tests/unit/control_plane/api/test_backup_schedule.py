@@ -60,7 +60,7 @@ def fill(state):
 
 async def run_hours(path, hours, limits):
     logs = [ControlLog(LocalFsStorage(path), writer=name) for name in "abc"]
-    planes = [Services(log, None, None, None, Mock(reconcile=AsyncMock()), None, None, limits) for log in logs]
+    planes = [Services(log, None, None, None, AsyncMock(hurry=Mock()), None, None, limits) for log in logs]
     await logs[0].decide("begin", fill)
     for now in (hour * 3600 for hour in hours):
         await logs[0].decide("expiry", lambda state, now=now: expire_branches(state, now))

@@ -9,7 +9,7 @@ from neon_services.control_plane.api.services import add_operation
 from neon_services.control_plane.nodes.heartbeats import NOTHING_SEEN
 from neon_services.control_plane.reconcile import plans
 from neon_services.control_plane.reconcile.chains import SHARED_CHAIN_MIN, forget_ancestor, to_detach
-from neon_services.control_plane.reconcile.removal import delete_branch
+from neon_services.control_plane.reconcile.removal import delete_branch, expire_branches
 from neon_services.control_plane.state.history import replace_timeline
 from neon_services.control_plane.state.model import Branch, Endpoint, Pageserver, Project, State, Timeline
 from neon_services.control_plane.state.usage import ProjectUsage
@@ -33,6 +33,7 @@ def wait(world, seconds):
     detached = 0
     for _ in range(4):
         world.now += seconds / 4
+        expire_branches(world.state, world.now)
         if timeline := to_detach(world.project, world.now):
             forget_ancestor(world.state, "p", timeline, 1)
             detached += 1

@@ -18,11 +18,13 @@ def roles(password):
     ("own", "source", "options", "expected"),
     [
         ("own", "source", {}, "own"),
-        (None, "source", {}, "source"),
+        (None, "source", {}, "new"),
+        (None, "source", {"shares": True}, "source"),
+        ("source", "source", {}, "source"),
         (None, None, {}, "new"),
-        (None, "source", {"deleted": ["app"]}, "new"),
+        (None, "source", {"shares": True, "deleted": ["app"]}, "new"),
         ("own", "source", {"protected": True}, "own"),
-        (None, "source", {"protected": True}, "new"),
+        (None, "source", {"shares": True, "protected": True}, "new"),
         ("source", "source", {"protected": True}, "new"),
     ],
 )

@@ -9,21 +9,13 @@ import { warning } from "../lib/ui.js";
 
 /** @typedef {import("../lib/context.js").Context} Context */
 
-export const AFTER_DELETION = "For a day you can undo this on the page Branches.";
+export const AFTER_DELETION = "You can undo this on the page Branches for as long as history is kept, and for at least a day.";
 
 /** @param {object} branch */
 export const deletionObstacle = (branch) =>
   (branch.default && "The default branch cannot be deleted.") ||
   (branch.protected && "A protected branch cannot be deleted.") ||
   (branch.follows && "A branch that follows a database cannot be deleted.");
-
-/** What keeping the present state as another branch does to later resets. @param {Context} context */
-export function keptStateEffects({ branch, branches }) {
-  const children = branches.filter((other) => other.parent_id === branch.id).map(({ name }) => name);
-  const moved = [branch.name, ...children.slice(0, 3), ...(children.length > 3 ? [`${children.length - 3} more`] : [])];
-  const advice = children.length ? ` To give a child the new data, reset it from ${branch.name} by name.` : "";
-  return `The branch that keeps the present state becomes the parent of ${new Intl.ListFormat("en").format(moved)}. A later reset from the parent, as by neonctl branches reset --parent, then copies the old data.${advice}`;
-}
 
 /** @param {Context} context */
 export function setExpiry(context) {
@@ -63,7 +55,7 @@ export function open(context) {
 /** @param {Context} context */
 export function unprotect(context) {
   const { name } = context.branch;
-  const losses = [`${name} can then be reset or deleted, and new branches of it get its passwords. It stays closed to developers.`];
+  const losses = [`${name} can then be reset or deleted. It stays closed to developers.`];
   confirmLoss({ title: `Unprotect ${name}`, losses, label: "Unprotect" }, () =>
     update(context, { protected: false }, `${name} is no longer protected`),
   );
@@ -77,23 +69,18 @@ export const resetSources = ({ branch, branches }) =>
 export function reset(context) {
   const { branch, branches } = context;
   const sources = [["", "Choose…"], ...resetSources(context).map(({ id, name }) => [id, name])];
-  // A parent that is younger than its child is the state that a restore discarded.
-  const parent = branches.find((other) => other.id === branch.parent_id && other.created_at <= branch.created_at);
   const kept = `${branch.name.slice(0, 200)}_old_${stamp(now())}`;
   const losses = [
-    `All data in ${branch.name} is replaced. Its own changes since ${dateTime(branch.last_reset_at ?? branch.created_at)} are lost unless you keep them.`,
+    `All data in ${branch.name} is replaced. Its own changes since ${dateTime(branch.last_reset_at ?? branch.created_at)} stay only in its history, unless you keep them.`,
     "Its connections are closed.",
     !isRestricted(branch) && branches.some(isRestricted) && "Developers can read what it gets, also from a protected branch.",
     branch.expires_at && "Its time until expiry starts again.",
   ];
-  const hasChildren = branches.some((other) => other.parent_id === branch.id);
   const more = [
-    field("Copy the current data of", select("source", sources, parent?.id, { required: true })),
-    checkbox("keep", `Keep the present state as ${kept}`, hasChildren || branch.default),
-    h("small.muted.if-checked", keptStateEffects(context)),
+    field("Copy the current data of", select("source", sources, branch.parent_id, { required: true })),
+    checkbox("keep", `Keep the present state as ${kept}`, branch.default),
   ];
   confirmLoss({ title: `Reset ${branch.name}`, losses, more, label: "Reset branch" }, async ({ source, keep }) => {
-    if (hasChildren && !keep) throw new Error(`${branch.name} has child branches, so its present state must be kept.`);
     await change("POST", `${context.branchPath}/restore`, { source_branch_id: source, preserve_under_name: keep && kept });
     await context.done(`Reset ${branch.name}`);
   });

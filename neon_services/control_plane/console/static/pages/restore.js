@@ -1,4 +1,3 @@
-import { keptStateEffects } from "../dialogs/branch.js";
 import { createBranch } from "../dialogs/new_branch.js";
 import { change, delay, get, now } from "../lib/api.js";
 import { lastTimeThat } from "../lib/bisect.js";
@@ -108,11 +107,10 @@ function confirmRestore(context, time) {
   const { id, name } = context.branch;
   const losses = [
     `Every database of ${name} loses what was committed after ${dateTime(time)}: the last ${duration((now() - time) / 1000)}.`,
-    "Connections are closed and unlogged tables are emptied. Replication slots are dropped; subscriptions and pg_cron jobs are disabled.",
-    keptStateEffects(context),
+    "Connections are closed and unlogged tables are emptied. Replication slots are dropped; subscriptions are disabled.",
   ];
   const kept = input("kept", { required: true, value: `${name.slice(0, 200)}_old_${stamp(now())}` });
-  const more = field("Keep the present state as", kept, `To undo the restore, reset ${name} from that branch.`);
+  const more = field("Keep the present state as", kept, `To undo the restore, restore ${name} to a time just before it.`);
   confirmLoss({ title: `Restore ${name}`, losses, more, label: "Restore branch" }, async () => {
     await change("POST", `${context.branchPath}/restore`, {
       source_branch_id: id,

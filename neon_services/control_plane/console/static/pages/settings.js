@@ -21,7 +21,7 @@ function remove(context) {
     {
       title: `Delete ${project.name}`,
       losses,
-      more: h("p", "You can recover the project for 7 days."),
+      more: h("p", "You can recover the project for as long as history is kept, and for at least 7 days."),
       typed: project.name,
       label: "Delete project",
     },
@@ -79,7 +79,7 @@ export default function settingsPage(context) {
   ];
   const deletion = h(
     "div",
-    h("span.muted", "Deletes all branches. You can recover them for 7 days."),
+    h("span.muted", "Deletes all branches. You can recover them for at least 7 days."),
     button("Delete project", () => remove(context), "bad"),
   );
   return [

@@ -1,0 +1,166 @@
+"""A copy has no power over its source, and a branch that gets its own data back keeps its power."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import psycopg
+import pytest
+
+from neon_services.control_plane.state.passwords import ASSIGNED_AT_ONCE
+from tests.support.api_support import OWNER, now
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+
+ACTIVE_JOBS = "select jobname from cron.job where active order by 1"
+
+
+def add_roles(project, count):
+    """They all have the password "customer". CREATE ROLE would hash it again for each."""
+    project.sql(
+        "create role customer_0 login password 'customer'",
+        f"do $$ begin for n in 1..{count - 1} loop execute format('create role customer_%s login', n); end loop; end $$",
+        "update pg_authid set rolpassword = (select rolpassword from pg_authid where rolname = 'customer_0')"
+        " where rolname ~ '^customer'",
+        role="root",
+    )
+
+
+def restore_snapshot(project, snapshot, **wish):
+    return project.api("POST", f"{project.path}/snapshots/{snapshot}/restore", wish)["branch"]["id"]
+
+
+def test_no_password_of_a_copy_opens_its_source(new_project):
+    project = new_project()
+    add_roles(project, 1)
+    snapshot = project.api("POST", f"{project.of()}/snapshot")["snapshot"]["id"]
+    child = project.make_branch("child")
+    branches = [child, project.make_branch("grandchild", parent_id=child), project.make_branch("past", parent_timestamp=now())]
+    production = {OWNER: project.password(), "customer_0": "customer", "later": project.add_role("later")}
+    before = project.password(OWNER, child)
+    project.restore(child, project.main)
+    branches += [project.preserve(source_timestamp=now()), restore_snapshot(project, snapshot), project.main]
+    project.main = restore_snapshot(project, snapshot, finalize_restore=True)
+    for branch in branches[3:]:
+        project.add_endpoint(branch)
+
+    assert project.password(OWNER, child) == before, "a reset keeps the connection string"
+    assert project.logs_in(OWNER, production[OWNER]) and project.logs_in("customer_0", "customer")
+    seen = set(production.values())
+    for branch in branches:
+        for role in production.keys() & project.roles(branch):
+            password = project.password(role, branch)
+            assert password not in seen
+            assert project.logs_in(role, password, branch) and not project.logs_in(role, production[role], branch)
+            seen.add(password)
+
+
+def test_a_project_can_share_its_passwords(new_project):
+    project = new_project()
+    changed = project.api("PATCH", project.path, {"project": {"settings": {"share_passwords_with_branches": True}}})
+    assert changed["project"]["settings"]["share_passwords_with_branches"] is True
+    assert project.logs_in(OWNER, project.password(), project.make_branch("child"))
+
+
+def test_a_branch_stores_few_passwords_and_assigns_the_others_on_request(whole, new_project):
+    project = new_project()
+    add_roles(project, 300)
+    child = project.make_branch("child")
+    record = whole.state().projects[project.id].branches[child]
+    assert len(record.roles) == len(record.takeover.verifiers) == ASSIGNED_AT_ONCE and not record.copied_roles
+    assert not project.logs_in("customer_299", "customer", child)
+    with ThreadPoolExecutor(4) as pool:
+        (password,) = set(pool.map(lambda _: project.password("customer_299", child), range(4)))
+    project.restore(child, project.main)
+    assert project.password("customer_299", child) == password and project.logs_in("customer_299", password, child)
+    assert not project.logs_in("customer_298", "customer", child) and not project.logs_in("customer_299", password)
+
+
+@pytest.mark.long
+def test_a_restore_keeps_the_passwords_of_very_many_roles(new_project):
+    project = new_project()
+    add_roles(project, 30_000)
+    project.restore(source_timestamp=now(), preserve_under_name="kept")
+    assert project.logs_in("customer_29999", "customer")
+
+
+def test_a_restore_fails_if_its_branch_cannot_start(new_project):
+    project = new_project()
+    good = now()
+    project.sql("update pg_shdescription set description = 'not a ledger' where objoid = 1", role="root")
+    body = {"source_branch_id": project.main, "source_timestamp": now()}
+    (operation,) = project.api("POST", f"{project.of()}/restore", body)["operations"]
+    assert operation["status"] == "failed" and "cannot start" in operation["error"]
+    (operation,) = project.api("POST", f"{project.of()}/restore", body | {"source_timestamp": good})["operations"]
+    assert operation["status"] == "finished" and project.endpoint()["current_state"] == "active"
+
+
+@pytest.mark.parametrize("role", [OWNER, "root"])
+def test_only_the_branch_itself_reaches_its_foreign_servers(new_project, role):
+    outside, project = new_project(), new_project()
+    outside.sql("create table payments as select 1 n")
+    where = f"host '127.0.0.1', port '{project.whole.control.proxy_port}', dbname 'neondb'"
+    where += f", options 'endpoint={outside.endpoint()['id']}'"
+    project.add_database("shop")
+
+    def sql(*statements, branch=None):
+        return project.sql(*statements, role=role, branch=branch, database="shop")
+
+    def check_disconnected(branch):
+        for statement in ("truncate payments", "select dblink_exec('billing', 'truncate payments')"):
+            with pytest.raises(psycopg.Error) as refused:
+                sql(statement, branch=branch)
+            assert "disconnected-on-this-branch" in str(refused.value) or "password" in str(refused.value)
+        assert outside.password() not in str(sql("select umoptions from pg_user_mappings", branch=branch))
+
+    project.sql("create extension dblink", role="root", database="shop")
+    sql(
+        "create extension postgres_fdw",
+        f"create server billing foreign data wrapper postgres_fdw options ({where})",
+        f"create user mapping for current_user server billing options (user '{OWNER}', password '{outside.password()}')",
+        "create foreign table payments (n int) server billing",
+    )
+    child, unstarted = project.make_branch("child"), now()
+    check_disconnected(child)
+    kept = project.preserve(source_timestamp=now())
+    project.add_endpoint(kept)
+    check_disconnected(kept)
+    assert sql("table payments") == [(1,)]
+
+    sql(
+        "alter server billing options (set host '127.0.0.1')",
+        f"alter user mapping for current_user server billing options (set password '{outside.password()}')",
+        branch=child,
+    )
+    project.restore(child, source_timestamp=now())
+    assert sql("table payments", branch=child) == [(1,)]
+    for branch in (child, kept):
+        project.restore(branch, source_timestamp=unstarted)
+        check_disconnected(branch)
+    project.restore(child, project.main)
+    check_disconnected(child)
+
+
+def test_jobs_run_on_the_branch_itself_and_on_no_copy(new_project):
+    project = new_project(settings={"preload_libraries": {"enabled_libraries": ["pg_cron"]}})
+    project.sql(
+        "create extension pg_cron",
+        *(f"select cron.schedule('{name}', '0 3 1 1 *', 'select 1')" for name in ("invoices", "switched off")),
+    )
+    project.sql("update cron.job set active = false where jobname = 'switched off'", role="root")
+    snapshot = project.api("POST", f"{project.of()}/snapshot")["snapshot"]["id"]
+    child, kept = project.make_branch("child"), project.preserve(source_timestamp=now())
+    project.add_endpoint(kept)
+    assert [project.sql(ACTIVE_JOBS, branch=branch) for branch in (project.main, child, kept)] == [[("invoices",)], [], []]
+
+    project.restore(project.main, kept)
+    assert project.sql(ACTIVE_JOBS) == [("invoices",)], "the restore was undone"
+    project.sql("select cron.schedule('own', '0 3 1 1 *', 'select 1')", branch=child)
+    project.restore(child, source_timestamp=now())
+    assert project.sql(ACTIVE_JOBS, branch=child) == [("own",)]
+    project.restore(child, project.main)
+    assert project.sql(ACTIVE_JOBS, branch=child) == []
+
+    preview = restore_snapshot(project, snapshot)
+    project.add_endpoint(preview)
+    assert project.sql(ACTIVE_JOBS, branch=preview) == []
+    project.api("POST", f"{project.of(preview)}/finalize_restore", {})
+    assert [project.sql(ACTIVE_JOBS, branch=branch) for branch in (preview, project.main)] == [[("invoices",)], []]
