@@ -3407,6 +3407,12 @@ components:
         host_unreachable: {description: 'Its agent does not answer, so it may run although it shows as idle.', type: boolean}
         id: {type: string}
         keep_sessions: {type: boolean}
+        kept_awake_by:
+          description: What prevents its suspension, however long it is idle.
+          type: array
+          items:
+            enum: [advisory_lock, autovacuum, cron_jobs, held_cursor, library, listen, partition_maintenance, prepared_statements,
+              random_seed, replication, settings, subscription, temporary_objects, transaction, unlogged_tables]
         last_active: {format: date-time, type: string}
         name: {type: string}
         passwordless_access: {description: A placeholder., type: boolean}
@@ -3446,7 +3452,7 @@ components:
           enum: [failed, finished, running]
         total_duration_ms: {type: integer}
         updated_at: {format: date-time, type: string}
-        warning: {description: 'What a suspension or restart could not keep, such as large unlogged tables.', type: string}
+        warning: {description: 'What a suspension or restart could not keep, such as very large statistics.', type: string}
       required: [action, created_at, failures_count, id, project_id, status, total_duration_ms, updated_at]
     Role:
       type: object

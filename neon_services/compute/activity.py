@@ -2,7 +2,7 @@
 
 Counted as use: client sessions that run something (then it is now) or did so last, sessions opened since the last look however
 short they were, replication other than walproposer's, enabled logical subscriptions' workers, pg_cron's jobs, autovacuum.
-Sessions of compute_ctl are not.
+Sessions of compute_ctl are not. The state that idle sessions hold is no use, but a reason to stay awake (node/keep_awake.py).
 
 Invariant: what cannot be seen counts as use. That is a session with ``track_activities`` off, and everything while Postgres
 does not answer the watch.
@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import time
 from datetime import UTC, datetime
 
 import psycopg
@@ -19,12 +20,13 @@ import psycopg
 from neon_services.compute.personal_sessions import end_expired_sessions
 from neon_services.compute.postgres_conf import SUPERUSER
 from neon_services.compute.sessions import Server, Session
-from neon_services.compute.status import ComputeStatus
+from neon_services.compute.status import TERMINATING, ComputeStatus
 from neon_services.protocols.personal_logins import PREFIX
 
 log = logging.getLogger(__name__)
 
 POLL_S = 1.0
+_SEAL_S = 5.0  # if no stop follows a seal in this time, the sessions go on
 # Any client can call itself compute_ctl or walproposer, but only ours come by the Unix socket (port -1) as the superuser.
 _QUERY = f"""
 SELECT max(CASE
@@ -41,7 +43,18 @@ SELECT max(CASE
   (SELECT max(sent_lsn - replay_lsn) FROM pg_stat_get_wal_senders() WHERE sync_priority > 0),
   current_setting('max_connections')::int,
   (SELECT sum(tup_inserted + tup_updated + tup_deleted) FROM pg_stat_database), (SELECT sum(deadlocks) FROM pg_stat_database),
-  bool_or(wait_event = 'SyncRep'), bool_or(starts_with(usename, '{PREFIX}'))
+  bool_or(wait_event = 'SyncRep'), bool_or(starts_with(usename, '{PREFIX}')),
+  concat_ws(' ', current_setting('neon.session_states', true), string_agg(DISTINCT CASE
+    WHEN backend_type = 'client backend' AND state <> 'idle' THEN 'transaction'
+    WHEN backend_type = 'walsender' THEN 'replication'
+    WHEN backend_type = 'autovacuum worker' THEN 'autovacuum'
+    WHEN backend_type LIKE 'logical replication%worker' THEN 'subscription'
+  END, ' ')),
+  ARRAY(SELECT ARRAY[extension, datname::text] FROM pg_database JOIN (
+    SELECT 'pg_cron', current_setting('cron.database_name', true)
+      WHERE current_setting('cron.launch_active_jobs', true) IS DISTINCT FROM 'off'
+    UNION SELECT 'pg_partman', btrim(string_to_table(current_setting('pg_partman_bgw.dbname', true), ','), ' "')
+  ) worker (extension, name) ON datname = name AND datallowconn)
 FROM pg_stat_activity
 WHERE (usename = session_user AND client_port = -1 AND application_name IN ('compute_ctl', 'walproposer')) IS NOT TRUE
 """
@@ -58,6 +71,10 @@ class ActivityWatch:
         self._own_sessions = 0  # that the statistics have yet to count
         self.figures: dict[str, int] = {}  #: of the last look
         self.has_waiting_commits = False  #: likewise
+        self.reasons: set[str] = set()  #: likewise; see protocols/keep_awake.py
+        self.schedulers: list[list[str]] = []  #: likewise: each extension whose worker serves a database, and its name
+        self._sealed_until = 0.0
+        self._is_sealed_and_quiet = False
         self.query_number: int | None = None  #: of the look that Postgres has not answered yet
 
     async def connect_unnoticed(self, server: Server, database: str) -> Session:
@@ -77,6 +94,24 @@ class ActivityWatch:
         if not (await asyncio.wait([looked], timeout=POLL_S))[0]:
             self._status.last_active = datetime.now(UTC)
 
+    async def seal(self) -> bool:
+        """Keep all sessions from beginning a statement, and look. Whether none is busy or holds state."""
+        self._sealed_until, self._is_sealed_and_quiet = time.monotonic() + _SEAL_S, False
+        await self.look_now()
+        return self._is_sealed_and_quiet
+
+    def unseal(self) -> None:
+        self._sealed_until = 0.0
+        self._wanted.set()
+
+    async def _follow_seal(self, session: Session, is_sealed: bool | None) -> bool:
+        """See postgres_ext/neon/sessions/suspension.c."""
+        seals = time.monotonic() < self._sealed_until or bool(self._sealed_until and self._status.current in TERMINATING)
+        if seals != is_sealed:
+            await session.execute("SET neon.seal = on" if seals else "RESET neon.seal")
+        self._sealed_until = self._sealed_until if seals or time.monotonic() < self._sealed_until else 0.0
+        return seals
+
     async def run(self, socket_directory: str, port: int, major: int = 0, superuser: str = SUPERUSER) -> None:
         """Until cancelled."""
         numbers = itertools.count()
@@ -85,13 +120,16 @@ class ActivityWatch:
                 async with await Server(socket_directory, port, major, superuser).connect() as session:
                     await session.execute("SELECT pg_stat_force_next_flush()")  # so the first look counts this session
                     sessions: int | None = None
+                    is_sealed: bool | None = None
                     while True:
                         self._wanted.clear()
                         waiting, self._waiting = self._waiting, []
                         self.query_number = next(numbers)
+                        is_sealed = await self._follow_seal(session, is_sealed)
                         row = await (await session.execute(_QUERY)).fetchone()
                         assert row is not None
-                        used, now, counted, *figures, waiting_commits, has_personal_logins = row
+                        used, now, counted, *figures, waiting_commits, has_personal_logins, states, self.schedulers = row
+                        self.reasons = set(states.split()) - {"unknown"}
                         if has_personal_logins:
                             await end_expired_sessions(session)
                         self.has_waiting_commits, self.query_number = bool(waiting_commits), None
@@ -105,6 +143,7 @@ class ActivityWatch:
                         if isinstance(used, datetime):
                             used = used.astimezone(UTC)
                             self._status.last_active = max(used, self._status.last_active or used)
+                        self._is_sealed_and_quiet = is_sealed and not states.strip()
                         for looked in waiting:
                             looked.set_result(None)
                         with contextlib.suppress(TimeoutError):

@@ -91,6 +91,7 @@ class ExternalApi:
         router.add_get("/verifier", self._verifier_of_role)
         router.add_post("/collations", self._collations)
         router.add_post("/checkpoint", self._checkpoint)
+        router.add_post("/seal", self._seal)
         router.add_post("/terminate", self._terminate)
         router.add_post("/check_writability", self._check_writability)
         router.add_get("/metrics", self._metrics)
@@ -118,6 +119,8 @@ class ExternalApi:
             described["catalog_changes"] = msgspec.to_builtins(self._node.outcomes(), str_keys=True)
         if self._reports_changes and (indexes := self._node.collations.summary()):
             described["stale_indexes"] = indexes
+        if self._reports_changes and (reasons := self._node.keep_awake.reasons):
+            described["kept_awake_by"] = reasons
         return described | {"figures": self._node.figures()}
 
     async def _status(self, request: web.Request) -> web.Response:
@@ -160,6 +163,13 @@ class ExternalApi:
         self._serving("checkpoint")
         await self._node.prepare_handover()
         return _json(None)
+
+    async def _seal(self, request: web.Request) -> web.Response:
+        """Before an idle suspension, which may follow only if the answer is true."""
+        if not (idle_ms := request.query.get("idle_ms", "")).isdecimal() or len(idle_ms) > 15:
+            raise ConfigError("idle_ms must be the milliseconds for which the compute has to have been idle")
+        self._serving("seal")
+        return _json(await self._node.keep_awake.seal(int(idle_ms) / 1000))
 
     def _serving(self, request_name: str = "pooler") -> Server:
         is_configuring = self._node.status.current in (Status.CONFIGURATION_PENDING, Status.CONFIGURATION)

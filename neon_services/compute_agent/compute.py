@@ -36,6 +36,7 @@ from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import CHECK_TIMEOUT_S, REPORT_BYTES_MAX, CollationReport
 from neon_services.protocols.follow import Report
 from neon_services.protocols.health import MESSAGE_CHARACTERS, Cause, Problem
+from neon_services.protocols.keep_awake import known_reasons
 from neon_services.protocols.usage import AMOUNT_MAX
 
 log = logging.getLogger(__name__)
@@ -62,6 +63,7 @@ class _Answer:
     outcomes: dict[str, Outcome] | None  #: None: none are due, or it is of a release that does not know them
     figures: dict[str, float]
     stale_indexes: str = ""
+    kept_awake_by: tuple[str, ...] = ()
 
     @classmethod
     def parse(cls, content: bytes) -> Self:
@@ -74,7 +76,8 @@ class _Answer:
             used_at = None if used is None else _past(datetime.fromisoformat(used).timestamp())
             by_text = None if outcomes is None else {str(number): outcome for number, outcome in outcomes.items()}
             indexes = str(answer.get("stale_indexes", ""))[:_ERROR_CHARACTERS].encode(errors="replace").decode()
-            return cls(str(status), str(error)[:_ERROR_CHARACTERS] if error else None, used_at, by_text, figures, indexes)
+            text, reasons = str(error)[:_ERROR_CHARACTERS] if error else None, known_reasons(answer.get("kept_awake_by", ()))
+            return cls(str(status), text, used_at, by_text, figures, indexes, tuple(reasons))
         except (AttributeError, TypeError, OverflowError, RecursionError, msgspec.ValidationError) as problem:
             raise ValueError(f"invalid status response: {problem}") from None
 
@@ -111,6 +114,8 @@ class Compute:
         self.outcomes: dict[str, Outcome] | None = None
         self.figures: dict[str, float] = {}  #: of its last answer
         self.stale_indexes = ""  #: likewise
+        self.kept_awake_by: tuple[str, ...] = ()  #: likewise
+        self.advanced_at = 0.0  #: when its start or stop last reported progress
         self._trouble: Problem | None = None  # that compute_ctl has reported
         self.on_difference: Callable[[str], None] = lambda _: None  #: between one of its pages and the pageserver's
         self._stillness, self._hangs = Stillness(), False
@@ -121,6 +126,9 @@ class Compute:
         return {**os.environ, **own, "NEON_BEHIND_PROXY": "1"}  # postgres_ext/neon/tcp_gate.c
 
     def _on_message(self, message: dict[str, str]) -> None:
+        if "EXTEND_TIMEOUT_USEC" in message:
+            self.advanced_at = time.time()
+            return
         if "X_DROPPED" in message:
             self.dropped = message["X_DROPPED"]
             return
@@ -191,15 +199,18 @@ class Compute:
 
     async def wait_ready(self, *, has_postgres: bool = True) -> None:
         """Wait until it accepts connections. Raises ComputeFailed."""
-        try:
-            async with asyncio.timeout(START_TIMEOUT_S):
-                problem = await asyncio.shield(self._ready)
-        except TimeoutError:
-            raise ComputeFailed(
-                f"the compute did not start in {START_TIMEOUT_S:.0f} s; its log says what it waits for"
-            ) from None
+        if not await self._wait_while_advancing(self._ready, START_TIMEOUT_S):
+            raise ComputeFailed(f"the compute did not start in {START_TIMEOUT_S:.0f} s; its log says what it waits for")
+        problem = self._ready.result()
         if problem is not None or (has_postgres and not self._find_postmaster()):
             raise ComputeFailed(problem or self.error or "Postgres ended as soon as it had started", code=self._error_code)
+
+    async def _wait_while_advancing(self, done: "asyncio.Future[Any]", timeout_s: float) -> bool:
+        """Whether it is done before the compute has made no progress for so long. Unlogged tables can have any size."""
+        left_s = timeout_s
+        while left_s > 0 and not (await asyncio.wait([done], timeout=left_s))[0]:
+            left_s = min(timeout_s, self.advanced_at + timeout_s - time.time())
+        return done.done()
 
     def _find_postmaster(self) -> bool:
         try:
@@ -246,6 +257,11 @@ class Compute:
     async def ask_last_active(self, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         """Bring ``last_active`` up to date. Raises ComputeFailed."""
         self.last_active = (await self._request("GET", "/status?look", timeout_s=timeout_s)).last_active or self.last_active
+
+    async def seal(self, idle_s: float) -> bool:
+        """Whether it may be suspended now; see ``compute/node/keep_awake.py``. Raises ComputeFailed."""
+        status, content = await self._exchange("POST", f"/seal?idle_ms={int(idle_s * 1000)}", None, REQUEST_TIMEOUT_S)
+        return status == 404 or (status, content) == (200, b"true")  # 404: it is of an earlier release, or runs a job
 
     async def measure(self) -> tuple[Resources, dict[str, int]]:
         """What the kernel and compute_ctl know of it, as far as they answer. That is no activity for Postgres."""
@@ -347,6 +363,7 @@ class Compute:
         if status != 200:
             raise ComputeFailed(str(answer.error))
         self.outcomes, self.figures, self.stale_indexes = answer.outcomes, answer.figures, answer.stale_indexes
+        self.kept_awake_by = answer.kept_awake_by
         return answer
 
     def abort(self) -> None:
@@ -365,7 +382,10 @@ class Compute:
     async def stop(self, patience_s: float = STOP_TIMEOUT_S) -> None:
         """Stop it in order, or at once when that takes too long, and forget it. ``error`` says what was not in order."""
         timeout_s = patience_s if self.ask_to_stop() else CRASH_GRACE_S
-        if self._process is not None and not await self.wait_end(timeout_s):
+        is_planned = timeout_s >= STOP_TIMEOUT_S  # a compute that is being deleted has nothing worth saving
+        if self._process is not None and not await (
+            self._wait_while_advancing(self._process.ended, timeout_s) if is_planned else self.wait_end(timeout_s)
+        ):
             self._process.signal(signal.SIGKILL)  # the kernel ends its children
             await self.wait_end(None)
             self.error = f"the compute did not stop in {timeout_s:.0f} s"

@@ -50,6 +50,7 @@ _LOOK_TIMEOUT_S = 1.5  # a control plane takes a host for silent that does not l
 _FAILURE_NEWS_S = 600.0  # a failed start that no client has repeated since then says little about the next one
 _FAILURE_RETRY_S = 30.0  # without another attempt in this time, no client waits for the endpoint any more
 _SLOW_START_S = 12.0
+_AWAKE_RETRY_S = 10.0  # between two attempts to suspend an idle endpoint that something keeps awake
 _ROOM_BYTES = 4 << 30  # with less on the disk, a start waits for the deletion of old files
 _PATIENCE_AT_THE_END_S = 5.0  # its timeline may be deleted already, and without safekeepers it cannot shut down cleanly
 
@@ -324,6 +325,7 @@ class Endpoint:
             "http_port": self.file.first_port + 1,
             "started_at": int(compute.started_at) if active and compute else None,
             "last_active": int(compute.last_active) if active and compute and compute.last_active else None,
+            "kept_awake_by": list(compute.kept_awake_by) if active and compute else [],
             "error": compute.error if compute else self._error,
             "problem": problem.message if (problem := self.problem()) else None,
         }
@@ -335,7 +337,7 @@ class Endpoint:
             return trouble
         if self.file is not None and self.id in self._place.running and (lost := self._place.reach.problem(self.file.wanted)):
             return lost
-        if self._starting is not None and now > self._starting.started_at + _SLOW_START_S:
+        if self._starting is not None and now > max(self._starting.started_at, self._starting.advanced_at) + _SLOW_START_S:
             return Problem(Cause.START, f"it has been starting for over {_SLOW_START_S:g} s; its log says what it waits for")
         if self._failure is not None and now < self._failure.at + _FAILURE_NEWS_S:
             is_tried = self._starting is not None or now < self._failure.at + _FAILURE_RETRY_S
@@ -586,15 +588,20 @@ class Endpoint:
 
     async def _suspend_when_idle(self, compute: Compute) -> None:
         """Until the compute ends, for whatever reason. It is asked when it could be idle, and no oftener."""
-        while not await compute.wait_end(self._seconds_until_idle(compute)):
+        wait_s = self._seconds_until_idle(compute)
+        while not await compute.wait_end(wait_s):
             async with self._lock:
-                if self._compute is not compute:
+                if self._compute is not compute or self.file is None:
                     return
                 await compute.ask_last_active()
-                if self._seconds_until_idle(compute) == 0:
-                    log.info("%s: idle", self.id)
-                    await self._stop()
-                    return
+                if (wait_s := self._seconds_until_idle(compute)) == 0 and (
+                    idle_s := self.file.wanted.idle_timeout_s
+                ) is not None:
+                    if await compute.seal(idle_s):
+                        log.info("%s: idle", self.id)
+                        await self._stop()
+                        return
+                    wait_s = max(1.0, min(idle_s, _AWAKE_RETRY_S))
         async with self._lock:
             if self._compute is compute:
                 await self._stop()

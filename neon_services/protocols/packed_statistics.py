@@ -14,7 +14,8 @@ from neon_services.protocols.aux_files import STATISTICS
 log = logging.getLogger(__name__)
 
 PACKED_STATISTICS = "neon.packed_statistics"
-STATISTICS_MAX_BYTES = 16 << 20  # of one file, unpacked
+STATISTICS_MAX_BYTES = 128 << 20  # of one file, unpacked
+PACKED_MAX_BYTES = 16 << 20  # it is one record of the WAL
 _PACK_FROM_BYTES = 256 << 10
 _PIECE_BYTES = 64 << 10
 _GZIP_MAGIC, _GZIP_WINDOW = b"\x1f\x8b\x08", 31

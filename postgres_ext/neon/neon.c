@@ -59,6 +59,7 @@ neon_shmem_request(void)
 	neon_hold_workers();
 	neon_set_up_cancel_keys();
 	neon_set_up_obstacles();
+	neon_set_up_suspension();
 	if (previous_shmem_request)
 		previous_shmem_request();
 	neon_request_shared_memory();
@@ -131,6 +132,7 @@ _PG_init(void)
 				 errmsg("library \"neon\" must be loaded by shared_preload_libraries")));
 	check_build();
 	end_with_compute_ctl();
+	neon_define_session_states();
 	neon_define_settings();
 	neon_guard_check();
 	neon_map_open();

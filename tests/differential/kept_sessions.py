@@ -8,7 +8,7 @@ import random
 
 from tests.support.wire import SYNC, Wire, close, describe, parse, run
 
-_SCHEMA = """
+SCHEMA = """
 drop schema if exists s cascade; drop role if exists tenant, other; create role tenant; create role other; create schema s;
 create extension if not exists pg_trgm;
 create table s.rows (owner text, n int); insert into s.rows values ('a', 1), ('b', 2), ('', 3);
@@ -122,8 +122,8 @@ class Pair:
 @contextlib.contextmanager
 def _pairs(project, stock, count):
     with contextlib.ExitStack() as stack:
-        project.sql(_SCHEMA)
-        stack.enter_context(Wire(stock)).value(_SCHEMA)
+        project.sql(SCHEMA)
+        stack.enter_context(Wire(stock)).value(SCHEMA)
         yield [Pair(stack, project, stock) for _ in range(count)]
 
 

@@ -158,7 +158,7 @@ def _computes() -> Rows:
     yield "Log of an endpoint", f"2 files of {_size(log_files.FILE_BYTES)}", "The older file is deleted.", _FIXED
     yield "Moments of the past that a project reads at once", str(agent.PAST_MAX), "53400; retry later.", _FIXED
     empty = "They are empty after the restart."
-    yield "Unlogged tables kept over a clean stop", _size(clean_stop.UNLOGGED_MAX_BYTES), empty, _FIXED
+    yield "Unlogged tables of an endpoint that scales to zero", _size(clean_stop.UNLOGGED_MAX_BYTES), "It stays awake.", _FIXED
     yield "Statistics kept over a clean stop, per file", _size(clean_stop.STATISTICS_MAX_BYTES), empty, _FIXED
 
 

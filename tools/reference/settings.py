@@ -30,6 +30,7 @@ _TENANT_SETTINGS = {
     "walreceiver_connect_timeout": "Timeout for connecting to a safekeeper.",
 }
 _CONTEXTS = {
+    "INTERNAL": "nobody",
     "BACKEND": "a new connection",
     "POSTMASTER": "restart",
     "SIGHUP": "reload",

@@ -6,7 +6,8 @@ nobody changes them any more.
 
 Invariants:
 
-* Nothing of it is needed. Where the WAL breaks off, the next start is as after a crash; whatever fails here, the stop goes on.
+* Where the WAL breaks off, the next start is as after a crash; whatever fails here, the stop goes on.
+* It takes as long as it needs while it advances. Only free space maps, which vacuum rebuilds, come last and have a limit.
 * Little of it is in memory at a time, however much there is: it goes to the quorum piece by piece.
 * A sequence's page that is saved has the LSN of its record, which is before the next start. There Postgres writes WAL before it
   gives out the first number, so a later crash cannot bring the saved page back.
@@ -19,6 +20,7 @@ import logging
 import os
 import re
 import struct
+import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -31,24 +33,28 @@ from neon_services.compute.datadir.datadir import (
     CONTROL_FILE,
     DEFAULT_TABLESPACE,
     GLOBAL_TABLESPACE,
+    SEGMENT_BLOCKS,
     DataDirectory,
 )
+from neon_services.compute.progress import report_progress
 from neon_services.compute.proposer_child import ProposerChild
 from neon_services.compute_host.writeback import check_file
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.aux_files import ARCHIVE, BACKUP_HISTORIES, CLEAN_STOP, HOT_PAGES, STATISTICS, UNLOGGED_EPOCH
 from neon_services.protocols.clean_stop import CleanStop
-from neon_services.protocols.packed_statistics import STATISTICS_MAX_BYTES, pack
+from neon_services.protocols.packed_statistics import PACKED_MAX_BYTES, STATISTICS_MAX_BYTES, pack
 from neon_services.protocols.page_keys import FORK_SUFFIXES, FSM_FORK, MAIN_FORK, PAGE_SIZE, RelTag
 from neon_services.wal.control_data import ControlFile, DBState
 from neon_services.wal.writer import WalWriter
 
 log = logging.getLogger(__name__)
 
-KEEP_TIMEOUT_S = 10.0
+KEEP_TIMEOUT_S = 30.0  # for the quorum to take one piece
+FREE_SPACE_TIMEOUT_S = 10.0
 PIECE_BYTES = 4 << 20
-UNLOGGED_MAX_BYTES = 64 << 20  # of all forks together: each stop writes them, and each start reads them
+#: Of all forks together. Each stop writes them and each start reads them, so an endpoint with more stays awake.
+UNLOGGED_MAX_BYTES = 64 << 20
 FREE_SPACE_MAX_PAGES = 8192  # maps of about 250 GB of tables that have changed since the start
 
 _PAGE_HEADER_SIZE = 24
@@ -66,9 +72,18 @@ class _Fork(NamedTuple):
     tag: RelTag
     file: os.DirEntry[str]
 
+    def _segments(self) -> Iterator[tuple[str, int]]:
+        """The path and size of each file."""
+        path, size = self.file.path, self.file.stat().st_size
+        for number in itertools.count(1):
+            yield path, size
+            if size < SEGMENT_BLOCKS * PAGE_SIZE or not (following := Path(path := f"{self.file.path}.{number}")).exists():
+                return
+            size = following.stat().st_size
+
     @property
     def size(self) -> int:
-        return self.file.stat().st_size
+        return sum(size for _, size in self._segments())
 
     @property
     def is_hole(self) -> bool:
@@ -76,11 +91,12 @@ class _Fork(NamedTuple):
         return self.file.stat().st_blocks == 0
 
     def pages(self) -> Iterator[_Page]:
-        with open(self.file.path, "rb") as file:
-            for block in range(self.size // PAGE_SIZE):
-                page = file.read(PAGE_SIZE)
-                check_file(file.fileno(), self.file.path)
-                yield self.tag, block, page
+        for number, (path, size) in enumerate(self._segments()):
+            with open(path, "rb") as file:
+                for block in range(size // PAGE_SIZE):
+                    page = file.read(PAGE_SIZE)
+                    check_file(file.fileno(), path)
+                    yield self.tag, number * SEGMENT_BLOCKS + block, page
 
 
 def stopped_cleanly(pgdata: Path) -> bool:
@@ -90,18 +106,22 @@ def stopped_cleanly(pgdata: Path) -> bool:
 
 def loses_unlogged(pgdata: Path) -> bool:
     """Whether a clean stop of the running server would empty its unlogged tables."""
-    if not (unlogged := {(fork.tag.db, fork.tag.rel) for fork in _forks(pgdata, "_init")}):
-        return False
-    size = sum(fork.size for fork in _forks(pgdata, "|_fsm|_vm") if (fork.tag.db, fork.tag.rel) in unlogged)
-    return bool(_why_unlogged_is_lost(size, ControlFile.parse((pgdata / CONTROL_FILE).read_bytes())))
+    return _has_checksums(pgdata) and _unlogged_size(pgdata) > 0
 
 
-def _why_unlogged_is_lost(size: int, control: ControlFile) -> str:
-    if size > UNLOGGED_MAX_BYTES:
-        return f"they have {size >> 20} MiB, and {UNLOGGED_MAX_BYTES >> 20} are kept"
-    if size and control.data_checksum_version:  # these are read without the library, which computes them for others
-        return "the database has data checksums, and pages made from WAL have none"
-    return ""
+def is_slow_to_keep(pgdata: Path) -> bool:
+    """Whether its unlogged tables would delay a stop and the next start by seconds, or could not be kept at all."""
+    return _unlogged_size(pgdata) > (0 if _has_checksums(pgdata) else UNLOGGED_MAX_BYTES)
+
+
+def _unlogged_size(pgdata: Path) -> int:
+    unlogged = {(fork.tag.db, fork.tag.rel) for fork in _forks(pgdata, "_init")}
+    return sum(fork.size for fork in _forks(pgdata, "|_fsm|_vm") if (fork.tag.db, fork.tag.rel) in unlogged) if unlogged else 0
+
+
+def _has_checksums(pgdata: Path) -> bool:
+    """Unlogged tables are read without the library, which computes the checksums that pages made from WAL lack."""
+    return bool(ControlFile.parse((pgdata / CONTROL_FILE).read_bytes()).data_checksum_version)
 
 
 def unlogged_epoch(pgdata: Path) -> str:
@@ -112,14 +132,15 @@ def unlogged_epoch(pgdata: Path) -> str:
 
 
 async def keep_local_state(directory: DataDirectory, proposer: ProposerChild, hot_pages: bytes | None = None) -> list[str]:
-    """When Postgres has shut down cleanly, put what it kept in files only into the WAL, in a bounded time; what is dropped."""
+    """When Postgres has shut down cleanly, put what it kept in files only into the WAL; what is dropped."""
     size, dropped = 0, list[str]()
     try:
-        async with asyncio.timeout(KEEP_TIMEOUT_S):
-            pieces = wal_behind_clean_stop(directory, hot_pages, dropped.append)
-            while piece := await asyncio.to_thread(next, pieces, None):
+        pieces = wal_behind_clean_stop(directory, hot_pages, dropped.append)
+        while piece := await asyncio.to_thread(next, pieces, None):
+            async with asyncio.timeout(KEEP_TIMEOUT_S):
                 await proposer.append(*piece, directory.path)
-                size += len(piece[1])
+            size += len(piece[1])
+            report_progress()
         if size:
             log.info("kept free space maps, sequences, statistics and unlogged tables: %d KiB of WAL", size >> 10)
     except Exception as error:  # none is worth more than an orderly end
@@ -152,24 +173,22 @@ def wal_behind_clean_stop(
             if ((fork.tag.db, fork.tag.rel) not in unlogged) == logged:
                 yield fork
 
-    sequences = _sequences(forks("", logged=True), directory.base_lsn)
-    logged_pages = itertools.chain(sequences, _free_space(forks("_fsm", logged=True)))
-    yield from _put(wal, wal.put_page, logged_pages)
+    kept = [fork for fork in forks(logged=False) if fork.size]
+    if is_lost := bool(kept) and _has_checksums(directory.path):
+        drop("unlogged tables will be empty: the database has data checksums, and pages made from WAL have none")
+        kept = []
+    yield from _put(wal, wal.put_unlogged_page, itertools.chain.from_iterable(fork.pages() for fork in kept))
+    yield from _put(wal, wal.put_page, _sequences(forks("", logged=True), directory.base_lsn))
+    for name in STATISTICS:
+        wal.put_file(name, _statistics(directory.path, name, drop))
+        yield wal.take()
+    deadline = time.monotonic() + FREE_SPACE_TIMEOUT_S
+    maps = itertools.takewhile(lambda _: time.monotonic() < deadline, forks("_fsm", logged=True))
+    yield from _put(wal, wal.put_page, _free_space(maps))
     if hot_pages:
         wal.put_file(HOT_PAGES, hot_pages)
-    for name in STATISTICS:
-        wal.put_file(name, pack(name, _statistics(directory.path / name, drop)))
-        yield wal.take()
-
-    size = sum(fork.size for fork in forks(logged=False))
-    kept: list[_Fork] = []
-    if reason := _why_unlogged_is_lost(size, control):
-        drop(f"unlogged tables will be empty: {reason}")
-    else:
-        kept = [fork for fork in forks(logged=False) if fork.size]
-    yield from _put(wal, wal.put_unlogged_page, itertools.chain.from_iterable(fork.pages() for fork in kept))
     epoch = directory.path / UNLOGGED_EPOCH
-    wal.put_file(UNLOGGED_EPOCH, epoch.read_bytes()[:64] if epoch.exists() and (kept or not size) else b"")
+    wal.put_file(UNLOGGED_EPOCH, epoch.read_bytes()[:64] if epoch.exists() and not is_lost else b"")
     mark = CleanStop(Lsn(0), control.unlogged_lsn, {fork.tag: fork.size // PAGE_SIZE for fork in kept})
     end_lsn = wal.end_after_file(CLEAN_STOP, len(mark.encode()))
     wal.put_file(CLEAN_STOP, CleanStop(end_lsn, mark.unlogged_lsn, mark.unlogged).encode())
@@ -184,7 +203,7 @@ def _put(wal: WalWriter, put: Callable[[RelTag, int, bytes], None], pages: Itera
 
 
 def _forks(path: Path, suffixes: str, written_since_ns: int = 0) -> Iterator[_Fork]:
-    """The first files of the forks whose suffix matches; what is behind them (1 GiB) is neither small nor a free space map."""
+    """The forks whose suffix matches."""
     pattern = re.compile(rf"(\d+)({suffixes})")
     places = [(path / "global", GLOBAL_TABLESPACE, 0)]
     places += [
@@ -193,7 +212,10 @@ def _forks(path: Path, suffixes: str, written_since_ns: int = 0) -> Iterator[_Fo
     for directory, spc, db in places:
         with os.scandir(directory) as entries:
             for entry in entries:
-                if (match := pattern.fullmatch(entry.name)) and entry.stat().st_mtime_ns >= written_since_ns:
+                report_progress()
+                if (match := pattern.fullmatch(entry.name)) and (
+                    not written_since_ns or entry.stat().st_mtime_ns >= written_since_ns
+                ):
                     yield _Fork(RelTag(spc, db, int(match[1]), FORK_SUFFIXES.index(match[2])), entry)
 
 
@@ -233,10 +255,12 @@ def _free_space(forks: Iterable[_Fork]) -> Iterator[_Page]:
             yield tag, block, page[: _UNUSED_AT.start] + checksum + page[_PAGE_HEADER_SIZE:]
 
 
-def _statistics(path: Path, drop: Callable[[str], None]) -> bytes:
-    """One of the server's files of statistics; nothing when it is missing or too large."""
-    size = path.stat().st_size if path.exists() else 0
-    if size > STATISTICS_MAX_BYTES:
-        drop(f"{path.name} will be empty: it has {size >> 20} MiB, and {STATISTICS_MAX_BYTES >> 20} are kept")
+def _statistics(pgdata: Path, name: str, drop: Callable[[str], None]) -> bytes:
+    """One of the server's files of statistics as it is stored; nothing when it is missing or too large."""
+    path = pgdata / name
+    if not (size := path.stat().st_size if path.exists() else 0):
         return b""
-    return path.read_bytes() if size else b""
+    if size <= STATISTICS_MAX_BYTES and len(packed := pack(name, path.read_bytes())) <= PACKED_MAX_BYTES:
+        return packed
+    drop(f"{path.name} will be empty: with {size >> 20} MiB, it is too large to be kept")
+    return b""

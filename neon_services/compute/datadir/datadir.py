@@ -21,7 +21,7 @@ import numpy as np
 
 from neon_services.compute.datadir import block_map
 from neon_services.compute.datadir.running_xids import running_at_start
-from neon_services.compute.datadir.slru_spool import SLRU_SEGMENT
+from neon_services.compute.datadir.slru_spool import LARGE_FILES, RELATION_FILE, SLRU_SEGMENT
 from neon_services.compute_host.postgres_messages import NEEDS_PRIMARY
 from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import NeonError, ProtocolViolation
@@ -59,8 +59,8 @@ _DIRECTORIES = (
 )
 #: What a start needs of a basebackup. Above all no settings: those are compute_ctl's to write, and some of them run commands.
 _TAKEN = re.compile(
-    r"PG_VERSION|global/pg_filenode\.map|base/\d+/(PG_VERSION|pg_filenode\.map)|(global|base/\d+)/\d+(_init|_fsm|_vm)?"
-    rf"|pg_twophase/[0-9A-F]+|{SLRU_SEGMENT.pattern}"
+    r"PG_VERSION|global/pg_filenode\.map|base/\d+/(PG_VERSION|pg_filenode\.map)"
+    rf"|{RELATION_FILE.pattern}|pg_twophase/[0-9A-F]+|{SLRU_SEGMENT.pattern}"
 )
 _PROPOSER_SLOTS = 2  # while one walproposer takes over from another
 _FORK_SUFFIX = {0: "", 1: "_fsm", 2: "_vm", 3: "_init"}
@@ -138,6 +138,7 @@ def build_data_directory(
     _make_directories(path, members, sizes)
     for name, content in (members.files | snapshots_of(members.files)).items():
         _write(path / _placed(name), unpack(name, content))
+    _place_large_files(path)
     _pad_slrus(path, start)
     _place_lazy_segments(path / "pg_xact", members.lazy_xact)
     _write(path / CONTROL_FILE, [start.control.to_bytes()])
@@ -315,6 +316,13 @@ def _make_directories(path: Path, members: _Members, sizes: np.ndarray) -> None:
     for name in names:
         if name != ".":
             (path / _placed(name)).mkdir(mode=0o700, parents=True, exist_ok=True)
+
+
+def _place_large_files(path: Path) -> None:
+    if (spooled := path / LARGE_FILES).exists():
+        for file in list(spooled.iterdir()):
+            file.rename(path / _placed(file.name.replace("-", "/")))
+        spooled.rmdir()
 
 
 def _write(path: Path, pieces: Iterable[bytes]) -> None:

@@ -75,6 +75,12 @@ def wake_children(postmaster: int) -> None:
             os.kill(pid, signal.SIGUSR1)
 
 
+def written_bytes(postmaster: int) -> int:
+    """What the processes that it has now have written to files."""
+    counts = (re.search(r"^wchar: (\d+)", read_proc(pid, "io"), re.MULTILINE) for pid in children_of(postmaster))
+    return sum(int(count[1]) for count in counts if count)
+
+
 def children_of(postmaster: int) -> list[int]:
     return [int(pid) for pid in read_proc(postmaster, f"task/{postmaster}/children").split()]
 

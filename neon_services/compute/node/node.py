@@ -36,6 +36,7 @@ from neon_services.compute.datadir.slot_wal import drop_former_proposer_slots, f
 from neon_services.compute.node.children import fence_orphan, place_dynamic_shared_memory, remove_stale_socket_lock
 from neon_services.compute.node.drain import drain, wait_for_removal
 from neon_services.compute.node.hang_watch import Progress
+from neon_services.compute.node.keep_awake import KeepAwake
 from neon_services.compute.node.pooler import Pooler
 from neon_services.compute.node.postgres_process import PostgresProcess, server_version
 from neon_services.compute.node.watches import DISK_POLL_S as DISK_POLL_S
@@ -125,6 +126,7 @@ class ComputeNode:
         self.library = library_path(self.pg_version // 10000, COMPUTE, options.pgbin)
         self.status = ComputeStatus()
         self.activity = ActivityWatch(self.status)
+        self.keep_awake = KeepAwake(self.status, self.activity, options.pgdata)
         self.collations = Collations(self.activity)
         self.pooler = Pooler(options.pgdata, options.pooler_port)
         self.times = StartTimes()
@@ -452,6 +454,7 @@ class ComputeNode:
             "the watch of sessions", lambda: self.activity.run(settings.socket_directory, settings.port, self.server.major)
         )
         self.watch_disk()
+        self._spawn("the watch of jobs and unlogged tables", lambda: self.keep_awake.watch(self.server))
         self._spawn("the check of collations", lambda: self.collations.watch(self.server))
         notify_systemd(f"READY=1\nSTATUS={' '.join((problem or '').split())}")
         log.info(

@@ -11,8 +11,9 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
-from neon_services.compute.node.children import end_backends, end_readers_of_wal, wake_children
+from neon_services.compute.node.children import end_backends, end_readers_of_wal, wake_children, written_bytes
 from neon_services.compute.node.postgres_log import PostgresLog
+from neon_services.compute.progress import report_progress
 from neon_services.compute_host.postgres_messages import CANNOT_START
 from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import ConfigError, NeonError
@@ -24,6 +25,7 @@ log = logging.getLogger(__name__)
 POLL_S = 0.002
 FAST_STOP_S = 30.0  # without a quorum, Postgres waits for ever for its last WAL to be taken
 _WAKE_S = 1.0
+_PROGRESS_BYTES = 1 << 20  # more than its log
 READERS_STOP_S = 10.0  # for replication clients and archive_command to take the last WAL
 DESCRIPTORS = 4096  # above the two that the guard needs
 _STATUS_LINE = 7
@@ -129,11 +131,14 @@ class PostgresProcess:
                 wake_children(self._process.pid)
             if not (await asyncio.wait([self.ended], timeout=READERS_STOP_S - _WAKE_S))[0]:
                 end_readers_of_wal(self._process.pid)
-            try:
-                async with asyncio.timeout(FAST_STOP_S - READERS_STOP_S):
-                    return await asyncio.shield(self.ended)
-            except TimeoutError:
-                log.error("Postgres did not stop in %.0f s; stopping it at once", FAST_STOP_S)
+            while True:  # the last checkpoint may take long, and without it the unlogged tables are lost
+                written = written_bytes(self._process.pid)
+                if (await asyncio.wait([self.ended], timeout=FAST_STOP_S - READERS_STOP_S))[0]:
+                    return self.ended.result()
+                if written_bytes(self._process.pid) < written + _PROGRESS_BYTES:
+                    break
+                report_progress()
+            log.error("Postgres did not stop in %.0f s; stopping it at once", FAST_STOP_S)
         self._signal(signal.SIGQUIT)
         try:
             async with asyncio.timeout(10):

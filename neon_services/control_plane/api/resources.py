@@ -16,6 +16,7 @@ from neon_services.control_plane.state.model import Action, Quota
 from neon_services.control_plane.state.people import Level
 from neon_services.ground.openapi import shaped_like
 from neon_services.ground.validation import about
+from neon_services.protocols.keep_awake import Reason
 
 DATE_TIME = Meta(extra_json_schema={"format": "date-time"})
 Time = Annotated[str, DATE_TIME]
@@ -167,6 +168,7 @@ class Endpoint(TypedDict):
     updated_at: Time
     started_at: NotRequired[Time]
     last_active: NotRequired[Time]
+    kept_awake_by: NotRequired[Annotated[list[Reason], about("What prevents its suspension, however long it is idle.")]]
     keep_sessions: bool
     standby: bool
     standby_state: NotRequired[Annotated[str, about("With standby: active, idle, or unplaced without another compute host.")]]
@@ -219,7 +221,7 @@ class Operation(TypedDict):
     action: Action
     status: Literal["running", "finished", "failed"]
     error: NotRequired[Annotated[str, about("Why it failed.")]]
-    warning: NotRequired[Annotated[str, about("What a suspension or restart could not keep, such as large unlogged tables.")]]
+    warning: NotRequired[Annotated[str, about("What a suspension or restart could not keep, such as very large statistics.")]]
     failures_count: Annotated[int, about("Not measured; always 0.")]
     total_duration_ms: int
     created_at: Time

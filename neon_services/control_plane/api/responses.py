@@ -23,6 +23,7 @@ from neon_services.control_plane.state.model import (
     Role,
 )
 from neon_services.control_plane.state.usage import ProjectUsage
+from neon_services.protocols.keep_awake import known_reasons
 from neon_services.protocols.usage import Counters
 
 ORGANIZATION = "org-default"
@@ -244,6 +245,7 @@ def endpoint(
         "pooler_notice": f"the -pooler name connects directly: {pooler_problem}" if pooler_problem else "",
         "name": found.name,
         "last_active": _time_if(running.get("last_active")),
+        "kept_awake_by": known_reasons(running.get("kept_awake_by", ())),
         "started_at": _time_if(running.get("started_at")),
     }
     return _without_empty(resources.Endpoint, body)

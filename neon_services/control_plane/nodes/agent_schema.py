@@ -39,6 +39,7 @@ class _Endpoint(Struct):
     port: int
     started_at: _Time | None = None
     last_active: _Time | None = None
+    kept_awake_by: list[str] = []
     error: str | None = None
     problem: str | None = None
     catalog_changes: dict[int, Outcome] = {}

@@ -295,19 +295,19 @@ class _Basebackup:
 
     async def _relation_files(self, directory: str, tags: list[RelTag], sizes: dict[RelTag, int]) -> AsyncIterator[bytes]:
         """Init forks, and unlogged relations as a clean stop has left them, else empty; with ``full`` all other forks."""
-        kept = self._clean_stop.unlogged
+        kept = {} if self._options.replica else self._clean_stop.unlogged  # a standby cannot read them
         unlogged = {tag.rel for tag in tags if tag.fork == keys.INIT_FORK}
         together = {tag: sizes[tag] for tag in tags if tag.fork == keys.INIT_FORK}
-        together |= {fork: blocks for fork, blocks in kept.items() if fork._replace(fork=keys.INIT_FORK) in together}
-        logged = [tag for tag in tags if tag.rel not in unlogged] if self._options.full else []
-        together |= {tag: sizes[tag] for tag in logged if sizes[tag] <= _SMALL_BLOCKS}
+        others = {fork: blocks for fork, blocks in kept.items() if fork._replace(fork=keys.INIT_FORK) in together}
+        others |= {tag: sizes[tag] for tag in tags if tag.rel not in unlogged} if self._options.full else {}
+        together |= {tag: blocks for tag, blocks in others.items() if blocks <= _SMALL_BLOCKS}
         async for tag, content in self._small_forks(list(together.items())):
             yield self._file(f"{directory}/{tag.file_name()}", content)
             if tag.fork == keys.INIT_FORK and tag._replace(fork=keys.MAIN_FORK) not in kept:
                 yield self._file(f"{directory}/{tag.rel}", content)
-        for tag in (tag for tag in logged if tag not in together):
-            for first in range(0, sizes[tag], _SEGMENT_BLOCKS):
-                last = min(first + _SEGMENT_BLOCKS, sizes[tag])
+        for tag in (tag for tag in others if tag not in together):
+            for first in range(0, others[tag], _SEGMENT_BLOCKS):
+                last = min(first + _SEGMENT_BLOCKS, others[tag])
                 suffix = f".{first // _SEGMENT_BLOCKS}" if first else ""
                 yield self._member(f"{directory}/{tag.file_name()}{suffix}", tarfile.REGTYPE, 0o600, (last - first) * PAGE_SIZE)
                 for start in range(first, last, _READ_BLOCKS):

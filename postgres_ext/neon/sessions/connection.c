@@ -60,8 +60,8 @@ static struct sigaction on_terminate;
 static struct sigaction on_quit;
 static int	(*ssl_read) (void *, void *, int);
 
-static bool
-drains(void)
+bool
+neon_drains(void)
 {
 	return pg_atomic_read_u32(&neon_shared->drains) != 0;
 }
@@ -70,7 +70,7 @@ drains(void)
 static bool
 must_leave(void)
 {
-	return drains() && (holds_since == 0 || TimestampDifferenceExceeds(holds_since, GetCurrentTimestamp(), BRIEF_MS));
+	return neon_drains() && (holds_since == 0 || TimestampDifferenceExceeds(holds_since, GetCurrentTimestamp(), BRIEF_MS));
 }
 
 /* Without a handler the server makes an error fatal.  It would be one that the client has not asked for. */
@@ -259,6 +259,7 @@ before_read(void)
 	static bool has_looked = false;
 	const char *detail;
 
+	neon_await_client();
 	if (phase == SERVES && is_quiet && received == message_end && !TransactionIdIsValid(GetTopTransactionIdIfAny()))
 	{
 		if (must_leave())
@@ -270,7 +271,7 @@ before_read(void)
 			(void) pq_flush();
 		}
 	}
-	else if (phase == NOT_KEPT && IsNormalProcessingMode() && drains() && !am_walsender && !IsTransactionOrTransactionBlock())
+	else if (phase == NOT_KEPT && IsNormalProcessingMode() && neon_drains() && !am_walsender && !IsTransactionOrTransactionBlock())
 		end_unkept();
 	else if (ClientAuthInProgress && !has_looked && MyProcPort->hba != NULL)
 	{
@@ -289,6 +290,7 @@ after_read(const unsigned char *data, ssize_t length)
 	static uint32 declared;		/* the last four bytes of the head that is being received */
 	uint64		end = received + length;
 
+	neon_note_read(length > 0);
 	if (MyProc == NULL)
 		neon_forward_cancel((const char *) data, length);
 	else if (length > 0 && neon_is_http_session())

@@ -1,6 +1,6 @@
 /*
  * libraries.c
- *		The libraries that a kept session has used, and whether they may have kept state for it.
+ *		The libraries that a session has used, and whether they may have kept state for it.
  */
 #include "sessions/sessions.h"
 
@@ -8,6 +8,7 @@
 #include <fnmatch.h>
 
 #include "commands/extension.h"
+#include "miscadmin.h"
 
 /* Libraries that keep nothing between transactions but settings and caches.  All others count as stateful. */
 static const char *const stateless[] = {
@@ -55,7 +56,7 @@ neon_note_symbol(const char *name, void *address)
 	Dl_info		library;
 	char		file[MAXPGPATH] = "";
 
-	if (!neon_session_is_kept || (!has_logged_in && (strcmp(name, "_PG_init") == 0 || strcmp(name, "Pg_magic_func") == 0)))
+	if (MyProcPort == NULL || (!has_logged_in && (strcmp(name, "_PG_init") == 0 || strcmp(name, "Pg_magic_func") == 0)))
 		return;					/* the next login preloads the same */
 	/* An extension's script only validates the function.  Its first call looks it up again. */
 	neon_has_stateful_library |= !creating_extension && matches(name, stateful_functions, lengthof(stateful_functions));

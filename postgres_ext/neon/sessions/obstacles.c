@@ -205,25 +205,15 @@ has_replication_state(void)
 	return replorigin_session_origin != InvalidRepOriginId || get_backup_status() != SESSION_BACKUP_NONE;
 }
 
-/*
- * Between transactions, or in one that has only prepared statements.  Unless the backend leaves, this
- * assumes that a crash follows.  A backend that leaves first makes its asynchronous commits durable.
- */
+/* Between transactions, or in one that has only prepared statements.  What even a clean stop would take from any session. */
 uint8
-neon_find_obstacle(bool leaves)
+neon_find_lasting_obstacle(void)
 {
 	static uint8 held = NO_OBSTACLE;	/* as of the last transaction's end */
-	uint8		of_login = neon_find_login_obstacle(leaves);
 
-	neon_end_login();
-	if (leaves && asynchronous_commit != InvalidXLogRecPtr)
-	{
-		XLogFlush(asynchronous_commit);
-		(void) neon_wait_for_quorum(asynchronous_commit);
-	}
 	if (!IsTransactionState())
 		held = has_locks() ? OBSTACLE_ADVISORY_LOCK : has_held_cursor() ? OBSTACLE_HELD_CURSOR : find_created_obstacle();
-	if (!neon_statements_fit())
+	if (neon_session_is_kept && !neon_statements_fit())
 		return OBSTACLE_TOO_LARGE;
 	if (neon_has_stateful_library)
 		return OBSTACLE_LIBRARY;
@@ -233,8 +223,27 @@ neon_find_obstacle(bool leaves)
 		return held;
 	if (has_replication_state())
 		return OBSTACLE_REPLICATION;
-	if (neon_has_stale_literal())
-		return OBSTACLE_TIME_LITERAL;
+	return neon_session_is_kept && neon_has_stale_literal() ? OBSTACLE_TIME_LITERAL : NO_OBSTACLE;
+}
+
+/*
+ * Between transactions, or in one that has only prepared statements.  Unless the backend leaves, this
+ * assumes that a crash follows.  A backend that leaves first makes its asynchronous commits durable.
+ */
+uint8
+neon_find_obstacle(bool leaves)
+{
+	uint8		of_login = neon_find_login_obstacle(leaves);
+	uint8		lasting;
+
+	neon_end_login();
+	if (leaves && asynchronous_commit != InvalidXLogRecPtr)
+	{
+		XLogFlush(asynchronous_commit);
+		(void) neon_wait_for_quorum(asynchronous_commit);
+	}
+	if ((lasting = neon_find_lasting_obstacle()) != NO_OBSTACLE)
+		return lasting;
 	if (used_unlogged && (!leaves || pg_atomic_read_u32(&neon_shared->drains) == DRAIN_LOSES_UNLOGGED))
 		return OBSTACLE_UNLOGGED_TABLES;
 	if (asynchronous_commit != InvalidXLogRecPtr && !neon_is_committed(asynchronous_commit))

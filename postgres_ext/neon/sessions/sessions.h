@@ -37,7 +37,15 @@ enum
 
 extern void neon_keep_sessions(void);
 extern bool neon_is_http_session(void);
+extern bool neon_drains(void);
 extern bool neon_run_drain_statement(const Node *statement);
+
+/* ---- suspension.c: what keeps an endpoint awake */
+extern void neon_define_session_states(void);
+extern void neon_set_up_suspension(void);
+extern void neon_await_client(void);
+extern void neon_note_read(bool has_received);
+extern bool neon_run_seal_statement(const Node *statement);
 
 /* ---- cancel_keys.c */
 extern void neon_forward_signals(void);
@@ -56,6 +64,7 @@ extern void neon_watch_obstacles(void);
 extern void neon_set_up_obstacles(void);
 extern void neon_begin_obstacles(void);
 extern void neon_note_obstacles(const Node *statement);
+extern uint8 neon_find_lasting_obstacle(void);
 extern uint8 neon_find_obstacle(bool leaves);
 extern void neon_put_unlogged(StringInfo out, bool all);
 extern void neon_restore_unlogged(StringInfo in);
@@ -79,7 +88,7 @@ extern bool neon_settings_may_differ;
 extern bool neon_library_may_set;
 extern bool neon_has_random_seed;
 extern void neon_watch_settings(void);
-extern void neon_note_setting(const char *name);
+extern bool neon_has_own_settings(void);
 extern uint64 neon_digest_login_settings(void);
 extern void neon_put_settings(StringInfo out, bool all);
 extern void neon_restore_settings(StringInfo in);

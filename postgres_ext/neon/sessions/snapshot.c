@@ -61,12 +61,10 @@ check_origin(StringInfo in)
 void
 neon_note_session_statement(const Node *statement)
 {
+	neon_note_obstacles(statement);
 	if (!neon_session_is_kept)
 		return;
-	neon_note_obstacles(statement);
-	if (IsA(statement, VariableSetStmt))
-		neon_note_setting(((const VariableSetStmt *) statement)->name);
-	else if (!IsA(statement, TransactionStmt))
+	if (!IsA(statement, TransactionStmt))
 		neon_settings_may_differ = true;
 	if (IsA(statement, PrepareStmt))
 		neon_note_prepare(((const PrepareStmt *) statement)->name);

@@ -1,6 +1,6 @@
 /*
  * variables.c
- *		The settings and the role of a kept session.
+ *		The settings and the role of a session.
  *
  * They come from the server's own table, because pg_settings omits the role and
  * custom settings such as app.tenant, on which row security depends.
@@ -18,6 +18,8 @@ typedef struct config_generic Setting;
 bool		neon_settings_may_differ = true;	/* from the last record */
 bool		neon_library_may_set = false;	/* C code needs no statement for that: see pg_trgm's set_limit() */
 bool		neon_has_random_seed = false;
+
+static GucRealAssignHook server_assign_seed;
 
 static void
 visit_settings(void (*visit) (Setting *, void *), void *arg)
@@ -217,18 +219,59 @@ neon_check_settings(void)
 	visit_settings(check_if_own, NULL);
 }
 
-void
-neon_note_setting(const char *name)
+static bool
+differs_from_login(const Setting *setting)
 {
-	neon_settings_may_differ = true;
-	neon_has_random_seed |= name != NULL && pg_strcasecmp(name, "seed") == 0;
+#define DIFFERS(type) (*((const struct type *) setting)->variable != ((const struct type *) setting)->reset_val)
+	const struct config_string *text = (const struct config_string *) setting;
+
+	switch (setting->vartype)
+	{
+		case PGC_BOOL:
+			return DIFFERS(config_bool);
+		case PGC_INT:
+			return DIFFERS(config_int);
+		case PGC_REAL:
+			return DIFFERS(config_real);
+		case PGC_ENUM:
+			return DIFFERS(config_enum);
+		default:
+			return strcmp(*text->variable ? *text->variable : "", text->reset_val ? text->reset_val : "") != 0;
+	}
+}
+
+static void
+note_if_own(Setting *setting, void *found)
+{
+	/* Drivers set these on each connection, for the formats that they parse.  The last ones end with their transaction. */
+	static const char *const of_drivers[] = {
+		"application_name", "bytea_output", "client_encoding", "client_min_messages", "extra_float_digits", "IntervalStyle",
+		"transaction_deferrable", "transaction_isolation", "transaction_read_only"
+	};
+
+	if (setting->source != PGC_S_SESSION)
+		return;
+	for (size_t i = 0; i < lengthof(of_drivers); i++)
+		if (strcmp(setting->name, of_drivers[i]) == 0)
+			return;
+	*(bool *) found |= differs_from_login(setting);
+}
+
+/* Whether a new connection would have another role or setting. */
+bool
+neon_has_own_settings(void)
+{
+	bool		found = false;
+
+	visit_settings(note_if_own, &found);
+	return found;
 }
 
 static Datum
 neon_set_config(PG_FUNCTION_ARGS)
 {
 	if (neon_session_is_kept && !PG_ARGISNULL(0))
-		neon_note_setting(TextDatumGetCString(PG_GETARG_DATUM(0)));
+		neon_settings_may_differ = true;
 	return set_config_by_name(fcinfo);
 }
 
@@ -239,9 +282,21 @@ neon_setseed(PG_FUNCTION_ARGS)
 	return setseed(fcinfo);
 }
 
+/* For SET, set_config() and the SET clause of a function.  The server's check hook says whether the value takes effect. */
+static void
+assign_seed(double value, void *takes_effect)
+{
+	neon_has_random_seed |= *(int *) takes_effect != 0;
+	server_assign_seed(value, takes_effect);
+}
+
 void
 neon_watch_settings(void)
 {
+	struct config_real *seed = (struct config_real *) neon_find_setting("seed");
+
+	server_assign_seed = seed->assign_hook;
+	seed->assign_hook = assign_seed;
 	neon_replace_function(set_config_by_name, neon_set_config, "set_config_by_name");
 	neon_replace_function(setseed, neon_setseed, "setseed");
 }

@@ -213,17 +213,15 @@ def test_unlogged_tables_are_kept(stock: Stock, compute: Compute) -> None:
     both(stock, compute, "create extension if not exists amcheck; select bt_index_check('cache_pkey', true)")
 
 
-def test_too_large_unlogged_tables_are_empty(compute: Compute) -> None:
-    """All of them, with a line in the log; and the rest is kept."""
+@pytest.mark.parametrize("rows", [9000, pytest.param(140_000, marks=pytest.mark.long)], ids=["70 MiB", "two segments"])
+def test_unlogged_tables_of_any_size_are_kept(compute: Compute, rows: int) -> None:
     compute.query("create unlogged table large (id int primary key, v text); alter table large alter v set storage plain")
-    compute.query("insert into large select g, repeat('x', 8000) from generate_series(1, 9000) g")
-    compute.query("create sequence after_large; select nextval('after_large')")
+    compute.query(f"insert into large select g, repeat(md5(g::text), 130) from generate_series(1, {rows}) g")
     restart(compute)
-    assert compute.query("select count(*) from large") == [(0,)]
-    assert "unlogged tables will be empty: they have 70 MiB, and 64 are kept" in compute.process.tail(200)
-    assert compute.query("select n_tup_ins from pg_stat_user_tables where relname = 'large'") == [(9000,)]
-    assert compute.query("select nextval('after_large')") == [(2,)]
-    compute.query("insert into large values (1, ''); drop table large")
+    assert compute.query("select count(*) from large where v = repeat(md5(id::text), 130)") == [(rows,)]
+    assert compute.query(f"select id from large where id = {rows}") == [(rows,)]
+    assert compute.query("select n_tup_ins from pg_stat_user_tables where relname = 'large'") == [(rows,)]
+    compute.query("drop table large")
 
 
 def test_alter_system_is_kept(stock: Stock, compute: Compute) -> None:

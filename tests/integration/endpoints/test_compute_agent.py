@@ -6,6 +6,7 @@ import socket
 import ssl
 import struct
 import threading
+import time
 import urllib.error
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -116,6 +117,29 @@ def test_an_unused_endpoint_goes_to_sleep_and_a_used_one_does_not(agent: Agent) 
     assert agent.look("ep-idle")["state"] == "active"
     wait_until(lambda: agent.look("ep-idle")["state"] == "idle", "the endpoint to be suspended", 20)
     assert agent.look("ep-idle")["error"] is None
+
+
+def test_no_statement_begins_between_the_decision_to_suspend_and_the_stop(agent: Agent) -> None:
+    def seal() -> bool:
+        with socket.socket(socket.AF_UNIX) as api:
+            api.connect(str(agent.directory("ep-sealed") / "api"))
+            api.sendall(b"POST /seal?idle_ms=0 HTTP/1.0\r\n\r\n")
+            with api.makefile("rb") as answer:
+                return answer.read().endswith(b"true")
+
+    endpoint = agent.wake("ep-sealed")
+    address = {"host": endpoint["host"], "port": endpoint["port"], "user": services.SUPERUSER, "password": PASSWORD}
+    with psycopg.connect(**address, dbname="postgres", autocommit=True) as session, ThreadPoolExecutor(1) as thread:
+        session.execute("create table sealed (n int)")
+        wait_until(seal, "the seal")
+        began = time.monotonic()
+        session.execute("select")  # no stop follows, so the seal is lifted
+        assert time.monotonic() > began + 3
+        wait_until(seal, "the seal")
+        insert = thread.submit(session.execute, "insert into sealed values (1)")
+        agent.suspend("ep-sealed")
+        assert isinstance(insert.exception(), psycopg.OperationalError)
+    assert query(agent.wake("ep-sealed"), "table sealed") == []
 
 
 def test_whoever_is_told_active_can_use_it_even_while_it_is_being_suspended(agent: Agent) -> None:

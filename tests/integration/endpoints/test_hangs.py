@@ -84,10 +84,13 @@ def test_a_replication_client_that_confirms_nothing_does_not_turn_a_suspension_i
 def test_a_suspension_says_what_it_has_dropped(whole):
     project = ApiProject(whole)
     path = f"{project.path}/endpoints/{project.endpoint()['id']}/suspend"
-    project.sql("create unlogged table u as select repeat('x', 1000) from generate_series(1, 70000)")
+    project.sql("create unlogged table u as select 1")
+    (pgdata,) = whole.base.glob(f"**/{project.endpoint()['id']}/pgdata")
+    with (pgdata / "autoprewarm.blocks").open("wb") as file:
+        file.truncate(17 << 20)
     (operation,) = whole.control.call("POST", path)["operations"]
-    assert operation["status"] == "finished" and operation["warning"].startswith("unlogged tables will be empty: they have")
-    assert project.sql("select count(*) from u") == [(0,)]
+    assert operation["status"] == "finished" and operation["warning"].startswith("autoprewarm.blocks will be empty")
+    assert project.sql("select count(*) from u") == [(1,)]
     assert "warning" not in whole.control.call("POST", path)["operations"][0]
 
 

@@ -20,7 +20,9 @@ IN_A_WORKER = (
 )
 REVOKE_SETTING = "revoke set on parameter track_io_timing from public"
 DROP_WORDS = "drop text search configuration if exists words"
-FILL_64_MB = "alter table staging set (fillfactor = 10); insert into staging select generate_series(1, 200000)"
+SEEDED = (
+    "create function pg_temp.f() returns void language plpgsql set seed = 0.5 as 'begin end'; select pg_temp.f(); discard temp"
+)
 
 
 def closes_by_itself(session, text):
@@ -55,9 +57,9 @@ DOOMS = {
     "lost right to a setting": ("set track_io_timing = on", after(REVOKE_SETTING, "suspend"), "one of its settings"),
     "setting's object": ("set default_text_search_config = words", after(DROP_WORDS, "suspend"), "one of its settings"),
     "idle timeout": ("set idle_session_timeout = '8s'", Keeping.suspend, "idle_session_timeout"),
+    "function with a seed": (SEEDED, Keeping.suspend, "random()"),
     "rolled-back read": ("begin; table staging; rollback", Keeping.crash, "emptied"),
     "read by a parallel worker": (IN_A_WORKER, Keeping.crash, "emptied"),
-    "too large to keep": ("table staging", after(FILL_64_MB, "suspend"), "emptied"),
     "read in a savepoint": ("begin; savepoint s; table staging; rollback to s; commit", Keeping.crash, "emptied"),
 }
 

@@ -14,7 +14,7 @@ def statistics(size):
     return (random.Random(1).randbytes(20).ljust(200, b"\0") * (size // 200 + 1))[:size]
 
 
-@pytest.mark.parametrize("size", [0, 1000, (256 << 10) - 1, 256 << 10, 1_000_001, STATISTICS_MAX_BYTES])
+@pytest.mark.parametrize("size", [0, 1000, (256 << 10) - 1, 256 << 10, 1_000_001, 20 << 20])
 def test_a_file_comes_back_and_only_a_large_one_is_packed(size):
     stored = pack(PATH, statistics(size))
     assert len(stored) < size / 10 if size >= 256 << 10 else stored == statistics(size)
@@ -39,5 +39,5 @@ def test_a_corrupt_file_ends_early(size, spoil, caplog):
 
 
 def test_unpacking_is_bounded(caplog):
-    assert sum(map(len, unpack(PATH, gzip.compress(bytes(3 * STATISTICS_MAX_BYTES))))) < 1.01 * STATISTICS_MAX_BYTES
-    assert "more than 16 MiB" in caplog.text
+    assert sum(map(len, unpack(PATH, gzip.compress(bytes(STATISTICS_MAX_BYTES * 5 // 4), 1)))) < 1.01 * STATISTICS_MAX_BYTES
+    assert "more than 128 MiB" in caplog.text

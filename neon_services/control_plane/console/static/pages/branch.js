@@ -14,6 +14,23 @@ import { branchBadges } from "../lib/tree.js";
 import { actions, button, card, deferred, empty, facts, heading, status, table, warning, writeButton } from "../lib/ui.js";
 import { usage } from "../lib/usage.js";
 
+const AWAKE = {
+  transaction: "a query or open transaction",
+  replication: "replication",
+  subscription: "a subscription",
+  autovacuum: "autovacuum",
+  advisory_lock: "an advisory lock",
+  listen: "a session that listens",
+  temporary_objects: "a temporary table",
+  held_cursor: "a held cursor",
+  settings: "a session's settings",
+  prepared_statements: "a prepared statement",
+  library: "an extension's state in a session",
+  random_seed: "a session's random seed",
+  cron_jobs: "pg_cron jobs",
+  partition_maintenance: "pg_partman's maintenance",
+  unlogged_tables: "large unlogged tables",
+};
 const STANDBY = { active: "standby running", idle: "standby not running", unplaced: "no host for its standby" };
 
 function endpointsCard(context) {
@@ -24,7 +41,11 @@ function endpointsCard(context) {
       standby && ` · ${STANDBY[standby] ?? `standby ${standby}`}`,
       h("small.muted", id),
     ],
-    State: (endpoint) => [endpointState(endpoint), endpoint.problem && h("small.bad.toned", endpoint.problem)],
+    State: (endpoint) => [
+      endpointState(endpoint),
+      endpoint.problem && h("small.bad.toned", endpoint.problem),
+      endpoint.kept_awake_by && h("small.muted", `Kept awake by ${endpoint.kept_awake_by.map((reason) => AWAKE[reason] ?? reason).join(", ")}`),
+    ],
     "Size limit": ({ autoscaling_limit_max_cu: units }) => [
       count(units, "compute unit"),
       h("small.muted", `${units} CPU · ${bytes(units * 2 ** 32)}`),
