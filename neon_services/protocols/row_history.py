@@ -70,6 +70,10 @@ class Order(Struct):
     except_columns: list[str] = []
     live: Live | None = None
 
+    def moment_at(self, lsn: int) -> Moment:
+        """For a listed period, whose stretches continue each other: the timeline that has the record which begins there."""
+        return Moment(next((one.timeline for one in self.stretches if lsn < one.end), self.after.timeline), lsn)
+
     @property
     def subject(self) -> str:
         """What an undo takes back."""

@@ -162,19 +162,49 @@ class RowHistoryHandlers:
         if lsn is None and since is None:
             end = read_time(until, "until", future=False) if until else time.time()
             since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(end - _PERIOD_S))
-        first = Moment(last.timeline, (await jobs.bounds(last.timeline))[1])
-        notes = ["the period begins later, with the branch, its last restore or its retained history"] * bool(body.since)
-        created_at = jobs.state.project(jobs.project_id).timelines[last.timeline].created_at
+        elif until and since and read_time(since, "since", future=False) > read_time(until, "until", future=False):
+            raise Refused(422, "since must come before until")
+        stretches, is_whole = await self._period(jobs, last, lsn, since)
+        first = Moment(stretches[0].timeline, stretches[0].start)
+        is_told = not is_whole and (body.since or jobs.state.project(jobs.project_id).branch(jobs.branch_id).last_reset_at)
+        notes = ["the period begins later, with the branch, its last reset or its retained history"] if is_told else []
+        return await self._start(request, jobs, body, Order("transactions", {}, first, last, stretches, notes=notes))
+
+    async def _period(self, jobs: HistoryJobs, last: Moment, lsn: str | None, since: str | None) -> tuple[list[Stretch], bool]:
+        """The branch's commits that ``last`` has, from an LSN or a time on, oldest first; and whether they reach back so far.
+
+        A restore from the branch's own history keeps the commits before its point, so the period continues there.
+        """
+        project = jobs.state.project(jobs.project_id)
+        branch, stretches = project.branch(jobs.branch_id), list[Stretch]()
+        own, timeline, end = (branch.timeline, *former_timelines(project, branch)), last.timeline, last.lsn
+        if lsn is not None and not re.fullmatch(r"[0-9A-Fa-f]{1,8}/[0-9A-Fa-f]{1,8}", lsn):
+            raise Refused(422, f"{lsn!r} is not an LSN such as 0/1A2B3C8")
+        wanted: int | None = None if lsn is None else parse_lsn(lsn)
+        if wanted is not None and wanted > end:
+            raise Refused(422, "since must come before until")
+        while project.has_timeline(timeline) and project.timeline_major(timeline) == project.timeline_major(last.timeline):
+            begin, readable = await jobs.bounds(timeline)
+            if timeline in own:
+                if since is not None and read_time(since, "since", future=False) > project.timelines[timeline].created_at:
+                    wanted = await self._lsn_at(jobs, timeline, since)
+                stretches.insert(0, Stretch(timeline, min(end, max(readable, wanted or 0)), end))
+                if wanted is not None and wanted >= begin:
+                    return stretches, wanted >= readable
+            if (timeline in own and readable > begin) or (timeline not in own and begin < end):  # a snapshot has no commits
+                break
+            timeline, end = project.timelines[timeline].ancestor, begin
+        return stretches, False
+
+    async def _lsn_at(self, jobs: HistoryJobs, timeline: str, moment: str) -> int | None:
+        """None for a time that is no longer retained."""
+        project = jobs.state.project(jobs.project_id)
         try:
-            if since is None or read_time(since, "since", future=False) > created_at:
-                first, notes = await self._moment(jobs, jobs.branch_id, lsn, since), []
+            return parse_lsn(await self._services.timelines.point(jobs.state, project, timeline, None, moment))
         except Refused as error:
             if error.code != Cause.HISTORY_NOT_RETAINED:
                 raise
-        if first.timeline != last.timeline or (first.lsn > last.lsn and body.since):
-            raise Refused(422, "since must come before until, with no restore in between")
-        period = Stretch(last.timeline, first.lsn, last.lsn)
-        return await self._start(request, jobs, body, Order("transactions", {}, first, last, [period], notes=notes))
+            return None
 
     @route(role="developer", body=TransactionBody, returns=Status, errors=[423, 501])
     async def transaction(self, request: web.Request) -> dict[str, Any]:

@@ -295,7 +295,9 @@ def test_after_a_restore_only_what_it_has_kept_can_be_undone(shop):
     discarded = commit(shop, "delete from orders where id = 2")
     body = {"source_branch_id": shop.main, "source_lsn": moment, "preserve_under_name": "before"}
     shop.api("POST", f"{shop.of(None)}/restore", body)
-    commit(shop, "delete from orders where id = 3")
+    later = commit(shop, "delete from orders where id = 3")
+    listed = [one["id"] for one in ask(shop, "transactions")["transactions"]]
+    assert kept["id"] in listed and later["id"] in listed and discarded["id"] not in listed
     shop.sql(undo(shop, kept)["sql"])
     assert shop.sql("select id from orders where id < 4 order by 1") == [(1,), (2,)]
     with pytest.raises(urllib.error.HTTPError, match="a restore has already removed"):
@@ -346,7 +348,7 @@ def test_mistaken_requests_name_the_fix(shop):
     assert "has no parent" in shop.refused("POST", f"{path}/diff", {})[1]
     shop.api("POST", f"{shop.of()}/restore", {"source_branch_id": shop.main, "source_lsn": lsn, "preserve_under_name": "old"})
     assert "already removed" in shop.refused("POST", f"{path}/undo", {"transaction_id": mistake["id"]})[1]
-    assert ask(shop, "transactions")["transactions"] == []
+    assert mistake["id"] not in [one["id"] for one in ask(shop, "transactions")["transactions"]]
 
 
 def test_the_commands_of_the_manual(whole, shop, tmp_path):

@@ -72,19 +72,23 @@ class _Job:
         return Report(columns=digests([one for name in databases for one in await columns_of(server, name)]))
 
     async def transactions(self) -> Report:
-        order, (stretch,) = self._order, self._order.stretches
-        if (size := stretch.end - stretch.start) > WAL_MAX_BYTES:
+        order = self._order
+        if (size := sum(stretch.end - stretch.start for stretch in order.stretches)) > WAL_MAX_BYTES:
             raise Objection(
                 f"the period has {size >> 30} GB of WAL, and the limit is {WAL_MAX_BYTES >> 30}: choose a shorter one"
             )
 
         async def files_at(lsn: int) -> Files:
             async with AsyncExitStack() as stack:
-                return await files_of(await Past.open(self._start(Moment(stretch.timeline, lsn), stack), order, stack))
+                return await files_of(await Past.open(self._start(order.moment_at(lsn), stack), order, stack))
 
         (last,) = await self._open(order.after)
         listing = Listing(order, await files_of(last), files_at)
-        commits = committed(self._wal(stretch.timeline), last.database, stretch.start, stretch.end, detail="files")
+        commits = (
+            writes
+            for one in order.stretches
+            async for writes in committed(self._wal(one.timeline), last.database, one.start, one.end, detail="files")
+        )
         return Report(await listing.largest(commits), notes=order.notes + listing.notes)
 
     async def _commit(self, xid: int, lsn: int) -> Stretch:

@@ -8,7 +8,7 @@ import numpy as np
 from neon_services.compute.jobs.history.commits import COUNTS, DROPPED, PARTIAL, WRITE
 from neon_services.compute.jobs.history.past import Objection, Past, Table
 from neon_services.compute.sessions import column
-from neon_services.protocols.row_history import Moment, Order, Transaction, WrittenTable, transaction_id
+from neon_services.protocols.row_history import Order, Transaction, WrittenTable, transaction_id
 
 #: ANALYZE writes these, which is no DDL.
 STATISTICS = ("pg_statistic", "pg_statistic_ext_data")
@@ -80,7 +80,7 @@ class Listing:
                 one.replaced |= block == DROPPED
         xid, lsn, time_us = writes[["xid", "lsn", "time_us"]][0].tolist()
         return Transaction(
-            id=transaction_id(xid, Moment(self._order.after.timeline, lsn)),
+            id=transaction_id(xid, self._order.moment_at(lsn)),
             xid=xid,
             committed_at=_POSTGRES_EPOCH + timedelta(microseconds=time_us),
             rows=sum(one.inserted + one.updated + one.deleted for one in tables.values()),
