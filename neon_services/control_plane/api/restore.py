@@ -1,5 +1,6 @@
 """Restore and reset: another timeline under the same name, so that connection strings go on working."""
 
+import secrets
 import time
 
 import msgspec
@@ -55,6 +56,7 @@ class RestoreHandlers:
             abandon_changes(project, branch, f"branch {branch.name} was restored first")
             before = present_state(project, branch_id)
             copy.apply(project, branch, restores=True)
+            mark_restored(branch)
             branch.restores_other |= bool(branch.restores) and source_id not in (branch_id, branch.restores)
             replace_timeline(project, branch, timeline, now)
             if wish.preserve_under_name:
@@ -110,6 +112,11 @@ def keep(project: Project, kept_id: str, kept: Branch, now: float) -> None:
     kept.schedule = []
     kept.created_at = kept.updated_at = now
     project.branches[kept_id] = kept
+
+
+def mark_restored(branch: Branch) -> None:
+    """Let readers of logical replication see that the branch of a draft has another history (commit/walsenders.c)."""
+    branch.inherited_settings["neon.restore_id"] = str(1 + secrets.randbelow(2**31 - 1))
 
 
 def finish_when_serving(project: Project, branch_id: str, operation_id: str) -> None:

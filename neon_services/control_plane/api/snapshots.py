@@ -20,7 +20,7 @@ from neon_services.control_plane.api.copies import Copy, Point, branch_off, plan
 from neon_services.control_plane.api.endpoints import EndpointHandlers
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body, read_time
 from neon_services.control_plane.api.postgres_settings import check_for_timeline
-from neon_services.control_plane.api.restore import finish_when_serving, present_state
+from neon_services.control_plane.api.restore import finish_when_serving, mark_restored, present_state
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.reconcile.removal import check_unprotected
 from neon_services.control_plane.state.catalog_changes import abandon_changes, copy_catalog
@@ -204,6 +204,7 @@ class SnapshotHandlers:
             branch.restores, branch.restores_other = target, target != snapshot.parent
             copy.check(project)
             copy.apply(project, branch)
+            mark_restored(branch)
             derive(project, branch, snapshot_id)
             branch.created_by = request[CALLER].name
             project.branches[branch_id] = branch

@@ -67,6 +67,7 @@ extern int	neon_memory_limit;	/* MB; 0: none */
 extern int	neon_verify_interval;	/* ms; 0: never */
 extern int	neon_max_cluster_size;	/* MB; 0 or less: no limit */
 extern char *neon_personal_logins;
+extern int	neon_restore_id;
 extern char *neon_positions_file;
 extern bool neon_regress_test_mode;
 extern bool neon_forbid_nested_ddl;

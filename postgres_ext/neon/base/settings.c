@@ -42,6 +42,7 @@ int			neon_cache_limit = 0;
 int			neon_verify_interval = 250;
 int			neon_max_cluster_size = -1;
 char	   *neon_personal_logins = NULL;
+int			neon_restore_id = 0;
 char	   *neon_positions_file = NULL;
 bool		neon_regress_test_mode = false;
 char	   *neon_privileged_role = NULL;
@@ -243,6 +244,8 @@ neon_define_settings(void)
 							NULL, &neon_max_cluster_size, -1, -1, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
 	DefineCustomStringVariable("neon.personal_logins", "Personal logins that may connect, each with its expiry.", NULL,
 							   &neon_personal_logins, "", PGC_SIGHUP, 0, NULL, NULL, NULL);
+	DefineCustomIntVariable("neon.restore_id", "Changes the system identifier that logical replication reports; each restore sets it.",
+							NULL, &neon_restore_id, 0, 0, INT_MAX, PGC_POSTMASTER, 0, NULL, NULL, NULL);
 	DefineCustomStringVariable("neon.positions_file", "File where the walproposer writes the pageservers' LSNs.", NULL,
 							   &neon_positions_file, "", PGC_POSTMASTER, GUC_SUPERUSER_ONLY, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.forbid_nested_ddl", "Refuses DDL inside functions, for the sessions that copy a branch.",

@@ -1,5 +1,7 @@
 """Branches and restores: exactly the commits of their time, today's passwords, nothing done in the parent's name, and undo."""
 
+import subprocess
+
 import psycopg
 import pytest
 
@@ -150,6 +152,27 @@ def test_a_reset_keeps_the_childs_passwords(new_project):
     project.restore(child, project.main)
     assert not [role for role, password in inherited.items() if project.logs_in(role, password, child)]
     assert project.logs_in(OWNER, own, child) and project.logs_in("later", later, child)
+
+
+def test_readers_of_logical_replication_see_each_restore(new_project):
+    project = new_project(settings={"enable_logical_replication": True})
+
+    def identity():
+        command = ["psql", "-XAt", f"{project.uri()}&replication=database", "-c", "IDENTIFY_SYSTEM"]
+        system, timeline, _, database = subprocess.check_output(command, text=True).strip().split("|")
+        assert database == "neondb"
+        return int(system), int(timeline)
+
+    seen = [identity()]
+    snapshot = project.api("POST", f"{project.of()}/snapshot")["snapshot"]["id"]
+    project.preserve(source_timestamp=now())
+    seen.append(identity())
+    project.work("restart")
+    assert identity() == seen[-1]
+    project.main = project.api("POST", f"{project.path}/snapshots/{snapshot}/restore", {"finalize_restore": True})["branch"][
+        "id"
+    ]
+    assert len({*seen, identity()}) == 3
 
 
 def test_copies_leave_the_publishers_slot_alone(new_project):
