@@ -65,12 +65,12 @@ class Auditing:
 
     def begin(self, event: Event, request: web.Request) -> None:
         """Record a change before it is made, so that the log has it even if this process dies over it."""
-        if not _reveals(request):
+        if not reveals(request):
             self._log.record(event)
 
     def end(self, event: Event, request: web.Request, response: web.StreamResponse, *, in_scope: bool) -> None:
         """Record the outcome."""
-        if not in_scope or _reveals(request):
+        if not in_scope or reveals(request):
             target = (event.path, event.subject) if response.status < 400 else request.match_info.route
             if self._is_repeated((event.key_id, event.key_name, event.user_id, event.project_id, target, response.status)):
                 return
@@ -126,10 +126,11 @@ def _granted(request: web.Request) -> str:
 
 def only_looks(request: web.Request) -> bool:
     """Whether a request neither changes anything nor reveals a password."""
-    return request.method in ("GET", "HEAD") and not _reveals(request)
+    return request.method in ("GET", "HEAD") and not reveals(request)
 
 
-def _reveals(request: web.Request) -> bool:
+def reveals(request: web.Request) -> bool:
+    """Whether the answer to a request has a password."""
     resource = request.match_info.route.resource  # not the path, which may end with any role's name
     return resource is not None and resource.canonical.endswith(_REVEALING)
 

@@ -14,7 +14,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api.auditing import BODY, Auditing, only_looks
+from neon_services.control_plane.api.auditing import BODY, Auditing, only_looks, reveals
 from neon_services.control_plane.api.authentication import identify
 from neon_services.control_plane.api.authorization import CALLER, authorize
 from neon_services.control_plane.api.authorization import STATE as STATE
@@ -101,6 +101,11 @@ class Access:
     async def _state(self, request: web.Request, *, is_prompt: bool) -> State:
         if self._makes_a_branch(request):
             return await self._computes.state_to_decide()
+        if self._log is not None and reveals(request):
+            try:
+                return await self._log.read()
+            except RemoteStorageError as error:
+                raise Refused(503, f"cannot read the bucket to check that your access is still valid: {error}") from error
         if self._log is None or not is_prompt:
             return await self._computes.newest_state()
         if await self._log.read_soon() is None:

@@ -193,9 +193,11 @@ class TimelineKeeper:
         if (committed := await self._confirmed(state, project, timeline_id, _CONFIRMED_WITHIN_S)) is not None:
             return committed
         owner = next((branch_id for branch_id, branch in project.branches.items() if branch.timeline == timeline_id), None)
-        if owner is None or project.is_run_by_others(owner) or project.takes_outside_wal(owner):
-            log.warning("timeline %s: its last commits may be missing, because it has no endpoint to confirm them", timeline_id)
+        if owner is None or project.takes_outside_wal(owner):  # no client was told of the rest
             return max((committed for _, _, committed in await self._positions(state, project, timeline_id)), key=parse_lsn)
+        if project.is_run_by_others(owner):
+            name = project.branches[owner].name
+            raise Unconfirmed(f"the last commits are not confirmed yet: start the static compute of branch {name}", 423)
         project_id = next(i for i, other in state.projects.items() if other.tenant == project.tenant)
         log.info("a compute of branch %s starts, to confirm the last commits of timeline %s", owner, timeline_id)
         try:

@@ -83,6 +83,12 @@ async def test_a_revocation_holds_once_a_slow_bucket_has_delivered_it(world: Sim
     assert (await world.ask(MINE, "mine"))[0] == 401
 
 
+async def test_no_password_is_revealed_while_a_revocation_could_be_unknown(world: SimpleNamespace) -> None:
+    world.refuses = True
+    status, answer = await world.ask(f"{MINE}/roles/owner/reveal_password", "mine")
+    assert status == 503 and "bucket" in answer["message"]
+
+
 async def test_a_key_that_is_newer_than_the_cached_state_is_not_refused(world: SimpleNamespace) -> None:
     await world.other.decide("key", lambda state: add_api_key(state, "new", "new"))
     asking = asyncio.create_task(world.ask("/projects", "new"))

@@ -31,8 +31,8 @@ class Nodes:
     run_primary = wake
 
 
-async def committed(nodes: Nodes, *, endpoints: bool = True) -> str:
-    project = Project("shop", "tenant", 15, 1, 1, pageserver=1)
+async def committed(nodes: Nodes, *, endpoints: bool = True, static: bool = False) -> str:
+    project = Project("shop", "tenant", 15, 1, 1, pageserver=1, fixed=static)
     project.timelines["main"] = Timeline([1, 2, 3], ready=True)
     project.branches["br"] = Branch("main", "main", 1, 1)
     if endpoints:
@@ -62,6 +62,11 @@ async def test_the_branch_waits_for_that_compute() -> None:
 async def test_without_an_endpoint_a_temporary_compute_confirms_it() -> None:
     nodes = Nodes()
     assert (await committed(nodes, endpoints=False), nodes.woken) == ("0/200", ["p br"])
+
+
+async def test_only_a_static_compute_itself_can_confirm_its_commits() -> None:
+    with pytest.raises(Unconfirmed, match="start the static compute of branch main"):
+        await committed(Nodes(), endpoints=False, static=True)
 
 
 async def test_another_request_may_have_used_and_removed_the_temporary_compute() -> None:
