@@ -4,6 +4,7 @@ import contextlib
 import os
 import shlex
 import subprocess
+import sys
 import time
 import urllib.error
 from pathlib import Path
@@ -216,13 +217,15 @@ Ctrl-C stops everything; the next start continues with the same data."""
 
     def _describe_default_project(self) -> str:
         web = f"http://{self._address('console')}"
+        console = f"The console, where you log in with NEON_API_KEY:\n  {web}/"
+        if sys.stdout.isatty():  # CI systems publish any other output of a container
+            console = f"The console; this link logs you in until the next start:\n  {web}/#login={self._console_key}"
         return f"""
   psql '{self.uri}'
 
 Another branch is at {self.uri}?options=branch%3DNAME
 
-The console; this link logs you in until the next start:
-  {web}/#login={self._console_key}
+{console}
 
 For neonctl and the pytest plugin, NEON_API_HOST is {web}/api/v2, and NEON_API_KEY is in {self.base / "api-key"}
 Data and logs are in {self.base}"""

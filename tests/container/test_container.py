@@ -67,7 +67,8 @@ def shell(tmp_path):
 
 def test_the_page(shell, tmp_path):
     transcript("start/container.md", shell)
-    assert re.search(r"http://localhost:4480/#login=napi_\w+", shell.run(documented("docker logs db")))
+    log = shell.run(documented("docker logs db"))
+    assert "http://localhost:4480/" in log and not re.search(f"napi_|{KEY}|secret", log)
     (tmp_path / "node_modules/@neondatabase").symlink_to(INSTALLED / "orms/node_modules/@neondatabase")
     (tmp_path / "node_modules/ws").symlink_to(INSTALLED / "orms/node_modules/ws")
     assert shell.run("node --experimental-websocket serverless.mjs").splitlines() == ["[ { count: '1' } ]"] * 2
