@@ -189,14 +189,18 @@
     - role: compute
       when: compute_tenant_id is defined
 
+# Before the agents, because a proxy must know how to log in to the computes of its release.
+- name: Deploy the proxies
+  hosts: proxies
+  serial: [1, "100%"]
+  become: true
+  roles:
+    - role: proxy
+
 - name: Deploy the compute agents
   hosts: computes
   serial: [1, "100%"]
   become: true
-  vars:
-    endpoint_certificate_user: postgres
-    compute_agent_tls_certificate: "{{ endpoint_certificate_installed }}"
-    compute_agent_tls_key: "{{ endpoint_certificate_installed_key }}"
   pre_tasks:
     - name: Check that a compute starts on each Postgres build
       ansible.builtin.import_role:
@@ -206,9 +210,6 @@
       tags: [compute_agent]
   roles:
     - role: cluster
-    - role: endpoint_certificate
-      when: inventory_hostname in cluster_topology.compute_agents | map(attribute='name')
-      tags: [compute_agent]
     - role: compute_agent
       when: inventory_hostname in cluster_topology.compute_agents | map(attribute='name')
 
@@ -220,13 +221,6 @@
         name: nodes
         tasks_from: compute_hosts
       run_once: true
-
-- name: Deploy the proxies
-  hosts: proxies
-  serial: [1, "100%"]
-  become: true
-  roles:
-    - role: proxy
 
 - name: Configure the projects
   hosts: control_plane

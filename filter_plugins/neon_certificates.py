@@ -46,7 +46,9 @@ def _problem(certificate: str, key: str, name: str | None) -> str | None:
     if found[0].public_key() != found[1].public_key():
         return f"the key {key} does not belong to the certificate {certificate}"
     if not found[0].not_valid_before_utc <= datetime.now(UTC) <= found[0].not_valid_after_utc:
-        return f"{certificate} is valid from {found[0].not_valid_before_utc:%F} to {found[0].not_valid_after_utc:%F}, and not now"
+        return (
+            f"{certificate} is valid from {found[0].not_valid_before_utc:%F} to {found[0].not_valid_after_utc:%F}, and not now"
+        )
     if name and name.lower() not in map(str.lower, _named(found[0])):
         return f"{certificate} is for {', '.join(_named(found[0])) or 'no name'}, and not for {name}"
     return None
@@ -57,7 +59,7 @@ def private_authorities(
 ) -> list[dict[str, Any]]:
     """The ``authorities`` of neon_secrets: those of the hosts for which the inventory names neither a certificate nor a CA."""
     found: dict[tuple[str, str], list[str]] = {}
-    for host in (*groups.get("proxies", []), *groups.get("computes", [])) if groups.get("control_plane") else ():
+    for host in groups.get("proxies", []) if groups.get("control_plane") else ():
         variables = hostvars[host]
         zone = variables.get("endpoint_certificate_zone") or variables.get("neon_zone")
         by_acme = variables.get("endpoint_certificate_acme_provider")
@@ -77,7 +79,7 @@ def problems(groups: Mapping[str, list[str]], hostvars: Mapping[str, Mapping[str
     """Each message names the variable, what is wrong, and the repair."""
 
     def found() -> Iterator[str]:
-        for host in (*groups.get("proxies", []), *groups.get("computes", [])):
+        for host in groups.get("proxies", []):
             for kind in _KINDS:
                 certificate, key = (str(hostvars[host].get(f"{kind}_{name}") or "") for name in ("file", "key_file"))
                 zone = hostvars[host].get("endpoint_certificate_zone") or hostvars[host].get("neon_zone")

@@ -51,7 +51,7 @@ options:
 EXAMPLES = r"""
 - name: Create a key, and check its certificate
   neon_services.cluster.neon_certificate:
-    path: /etc/neon/endpoints-postgres.crt
+    path: /etc/neon/endpoints-neon-proxy.crt
     owner: postgres
     names: ["*.db.example.org"]
     authority: "{{ lookup('ansible.builtin.file', 'ca.pem') }}"

@@ -453,7 +453,7 @@ def firewall_rules(groups: Groups, hostvars: HostVars, host: str) -> list[dict[s
                 continue
             allowed = list(users) + (["monitoring"] if port in _METRICS_PORTS or port.endswith("_http_port") else [])
             if port == "control_plane_port" and hostvars[instance].get("endpoint_certificate_acme_provider"):
-                allowed += ["computes", "control_plane"]  # they copy the renewed certificate
+                allowed += ["control_plane"]  # they copy the renewed certificate
             sources = {
                 address(hostvars, user)
                 for group in allowed

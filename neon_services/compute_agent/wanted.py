@@ -197,7 +197,7 @@ class EndpointFile:
         }
         if host.cache_limit_mb:
             local["neon.cache_limit"] = f"{host.cache_limit_mb}MB"
-        if host.tls:
+        if host.tls or (directory / TLS_FILE).exists():  # a running compute keeps the certificate that its clients bind to
             local |= {"ssl": "on", "ssl_cert_file": str(directory / TLS_FILE), "ssl_key_file": str(directory / TLS_FILE)}
         defaults = self.start_settings | host.machine.live_settings(self.wanted.compute_units)
         first, last = ([{"name": n, "value": v, "vartype": "string"} for n, v in part.items()] for part in (defaults, local))

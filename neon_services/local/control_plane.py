@@ -55,9 +55,8 @@ class ControlPlane:
         self._make_certificate()
         signing = ("--auth-private-key-file", str(tokens.signing_key), "--auth-public-key-path", str(tokens.keys))
         self.process = services.control_plane(base, port, ZONE, proxy_port, *signing)
-        certificate = ("--tls-certificate", str(base / "tls" / "server.crt"), "--tls-key", str(base / "tls" / "server.key"))
         keys = ("--http-auth-public-key-path", str(tokens.keys))
-        self.agent = services.compute_agent(base, agent_port, first_port, *certificate, *keys)
+        self.agent = services.compute_agent(base, agent_port, first_port, *keys)
         token = ("--control-plane-token-file", str(tokens.file(Scope.PROXY)))
         web = () if https_port is None else ("--wss", f"{services.HOST}:{https_port}", "--allow-cleartext")
         self.proxy = services.proxy(base, ZONE, proxy_port, proxy_http_port, port, *token, *web)
@@ -190,7 +189,8 @@ class ControlPlane:
         if self._has(f"{path}/roles/{_OWNER}/reveal_password"):
             return f"{self.call('GET', f'{project}/connection_uri?{query}')['uri']}&hostaddr={services.HOST}"
         # SQL has changed the password, so psql has to ask for it
-        return f"postgresql://{_OWNER}@{endpoint['host']}:{self.proxy_port}/{database}?sslmode=require&hostaddr={services.HOST}"
+        options = f"sslmode=require&channel_binding=require&hostaddr={services.HOST}"
+        return f"postgresql://{_OWNER}@{endpoint['host']}:{self.proxy_port}/{database}?{options}"
 
     def _has(self, path: str) -> bool:
         try:

@@ -21,6 +21,8 @@ _OURS = re.compile(rb"(endpoint|project)=(.*)", re.DOTALL)
 _BRANCH, _POOLER = b"branch=", b"pooler=on"
 _FOR_CONTROL_PLANE = re.compile(rb"neon_[a-z_]+:.*", re.DOTALL)
 _PASSWORD = re.compile(r"(?:endpoint|project)=([^;$]+)[;$](.*)", re.DOTALL)
+#: Only the proxy may send those with its prefix. Drivers that do not know libpq's channel_binding send that as a setting.
+_NOT_FOR_POSTGRES = re.compile(rb"neon_proxy\..*|channel_binding", re.DOTALL | re.IGNORECASE)
 _PROTOCOL_3_0 = struct.pack("!hh", 3, 0)
 _RESERVED_NAMES, _NAME_BYTES_MAX = (b"", b"*", b"pgbouncer"), 63  # Postgres truncates a longer one
 #: What PgBouncer sets again for each transaction of a client.
@@ -128,12 +130,12 @@ def read_startup(packet: bytes) -> Startup:
     parameters = dict(zip(fields[::2], fields[1::2], strict=True))
     given = parameters.get(b"options", b"")
     options = read_options(given)
+    kept = {name: value for name, value in parameters.items() if not _NOT_FOR_POSTGRES.fullmatch(name)}
     if options.for_postgres != given:
-        parameters[b"options"] = options.for_postgres
+        kept[b"options"] = options.for_postgres
         if not options.for_postgres:
-            del parameters[b"options"]
-        packet = _packet(packet[4:8], parameters)
-    return Startup(packet, parameters, options)
+            del kept[b"options"]
+    return Startup(packet if kept == parameters else _packet(packet[4:8], kept), kept, options)
 
 
 def target_of(host_endpoint: str | None, options: Options) -> Target | None:

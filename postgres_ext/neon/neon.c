@@ -169,6 +169,7 @@ _PG_init(void)
 	neon_keep_sessions();
 	neon_count_traffic();
 	neon_accept_endpoint_option();
+	neon_bind_logins_to_proxy();
 	neon_watch_subscriber();
 	neon_register_worker();
 	neon_bound_cache();

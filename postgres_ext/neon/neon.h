@@ -39,6 +39,9 @@ extern void neon_gate_tcp(void);
 /* ---- endpoint_option.c: a word for the proxy that can reach the server */
 extern void neon_accept_endpoint_option(void);
 
+/* ---- channel_binding.c: SCRAM binds a login to the proxy's certificate */
+extern void neon_bind_logins_to_proxy(void);
+
 /* ---- traffic.c: the bytes sent to clients */
 extern void neon_count_traffic(void);
 

@@ -1,4 +1,4 @@
-"""Kept sessions: their rate against sessions that pass through, their memory, and the pauses of 64 busy clients.
+"""Kept sessions: their rate against other sessions, their memory, and the pauses of 64 busy clients.
 
 Run as root: ``python -m tests.benchmarks.bench_sessions [--seconds 3] [--times 3] [--only rates|pauses]``
 
@@ -32,15 +32,13 @@ def rates(kept, options):
         each = (peak_mb(whole.control.proxy.popen.pid) - before) * 1024 / 300
     row("the proxy's memory for a kept session", f"{each:.0f} KiB", "<= 100")
     pgbench.load(whole.major, plain.address, 5)
-    ending = f"{plain.address}&sslsni=0&options=endpoint%3D{plain.endpoint_id}"
     for name, uri, flags in (
-        ("TLS ends in the proxy, read-only", ending, "-S"),
         ("kept, read-only", kept.address, "-S"),
         ("kept, read-only, unnamed statements", kept.address, "-SMextended"),
         ("kept, simple updates", kept.address, "-N"),
     ):
         ratio, ours, base = pgbench.paired(whole.major, uri, plain.address, [flags, "-c16"], options.seconds, options.times)
-        row(f"{name} / pass-through", f"{ratio:.2f}  ({ours:,.0f} / {base:,.0f} tps)", ">= 0.9")
+        row(f"{name} / not kept", f"{ratio:.2f}  ({ours:,.0f} / {base:,.0f} tps)", ">= 0.9")
 
 
 def pause(project, event):

@@ -43,12 +43,13 @@ def on(cluster: Cluster, host: str, command: str) -> str:
 
 
 def serials(cluster: Cluster) -> set[str]:
-    """What new clients see: the compute's certificate with a direct name, and a proxy's on the HTTPS port."""
+    """What new clients see: a proxy's certificate, on the port of Postgres and on that of HTTPS."""
     name, address = re.findall(r"@([^:/]+)", cluster.connection.read_text())[0], cluster.floating_address()
     ways = (f"-starttls postgres -connect {address}:5432", f"-connect {address}:443")
     shown = "openssl s_client {} -servername {} </dev/null 2>/dev/null | openssl x509 -noout -serial"
-    found = {cluster.lab("run", "--", "sh", "-c", shown.format(way, name)) for way in ways}
-    return found | {on(cluster, _COMPUTE, "openssl x509 -noout -serial -in /etc/neon/endpoints-postgres.crt")}
+    if keys := on(cluster, _COMPUTE, "find /etc/neon /var/lib/neon* -name 'endpoints-*' -o -name tls.pem -o -name acme"):
+        raise Failed(f"a compute host has {keys}")
+    return {cluster.lab("run", "--", "sh", "-c", shown.format(way, name)) for way in ways}
 
 
 def wait_for_another(cluster: Cluster, before: set[str]) -> set[str]:
@@ -104,7 +105,7 @@ def deploy(cluster: Cluster, pebble: Pebble) -> None:
         raise Failed("the refused run has shown the credential, or has gone on")
     cluster.variables["endpoint_certificate_acme_environment"] = right
     said = cluster.play_once("site.yml", "--diff") + cluster.play_once("site.yml")
-    said += cluster.play_once("site.yml", "--limit", _COMPUTE, "--tags", "endpoint_certificate")
+    said += cluster.play_once("site.yml", "--limit", _WATCH, "--tags", "endpoint_certificate")
     if re.search(r"changed=[1-9]", "".join(said.split("PLAY RECAP")[2:])) or pebble.issued() != 1:
         raise Failed(f"a second run has changed something, or the CA has issued {pebble.issued()} certificates")
     if TOKEN[:12] in said + "".join(on(cluster, host, "journalctl") for host in _HOSTS) or not verifies(cluster):
@@ -145,7 +146,7 @@ def renew_without_a_host(cluster: Cluster, pebble: Pebble) -> None:
         before = serials(cluster)
         with night.causing("CertificateNotRenewed"):
             pebble.outage.touch()
-            night.on(f"{_WATCH} {_COMPUTE}", _OFTEN)
+            night.on(_WATCH, _OFTEN)
         journal = documented("journalctl -u neon-acme-renew")
         wait_until(lambda: "$HTTPREQ_PASSWORD is refused" in on(cluster, _WATCH, journal), "the cause in the journal")
         pebble.outage.unlink()
@@ -154,7 +155,7 @@ def renew_without_a_host(cluster: Cluster, pebble: Pebble) -> None:
             raise Failed(f"after {pebble.issued() - issued} renewals, a client cannot verify or they were too many")
         night.wait(lambda firing: "CertificateNotRenewed" not in firing, "the end of the alert")
     night.on(_WATCH, documented("systemctl start neon-acme-renew"))
-    night.on(_COMPUTE, documented("systemctl start neon-acme-fetch"))
+    night.on(_WATCH, documented("systemctl start neon-acme-fetch"))
     say(on(cluster, _WATCH, f"{journal} | tail"))
 
 

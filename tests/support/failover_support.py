@@ -61,9 +61,8 @@ class ComputeHost(Machine):
     def __init__(self, whole, number, options):
         self.name, self.address, port = f"host{number}", f"127.0.0.{number + 1}", free_port()
         make_directory(whole.base / self.name)
-        tls = ("--tls-certificate", str(whole.base / "tls/server.crt"), "--tls-key", str(whole.base / "tls/server.key"))
         own = ("--id", self.name, "--advertise-host", self.address, "--http-auth-public-key-path", str(whole.tokens.keys))
-        process = services.compute_agent(whole.base / self.name, port, first_agent_port(), *tls, *own, *options)
+        process = services.compute_agent(whole.base / self.name, port, first_agent_port(), *own, *options)
         super().__init__(process, f"http://127.0.0.1:{port}/v1/status")
         self.directory = whole.base / self.name / "compute_agent"
         self.link = LinkProxy(port)

@@ -46,10 +46,10 @@ class Front:
         return f"{endpoint_id}.{self.zone}"
 
     def uri(self, endpoint_id: str, role_name: str, password: str, database_name: str) -> str:
-        """What clients connect with."""
+        """What clients connect with. Channel binding keeps libpq from giving the password to another server."""
         netloc = self.host(endpoint_id) + (f":{self.port}" if self.port != 5432 else "")
         login = f"{quote(role_name, safe='')}:{quote(password, safe='')}"
-        return f"postgresql://{login}@{netloc}/{quote(database_name, safe='')}?sslmode=require"
+        return f"postgresql://{login}@{netloc}/{quote(database_name, safe='')}?sslmode=require&channel_binding=require"
 
     def uris(self, endpoint_id: str, role_name: str, password: str, database_name: str) -> list[resources.Connection]:
         """The list that comes with a new project or branch."""

@@ -1,9 +1,8 @@
 """Port 5432: from the first byte of a Postgres client to a session with the endpoint that it means.
 
-TLS goes through to the compute where that is possible, untouched. It ends here for clients whose endpoint, or what they want of
-it, is only said inside; for those that begin with TLS at once, which Postgres understands since 17 only; for clients of a
-pooler; for kept sessions; and to tell of errors. Where computes have the same certificate, the password exchange can be bound
-to it either way.
+TLS ends here, and Postgres binds the password exchange to our certificate. A compute can have a certificate too, if its agent
+was given one or if a release before 0.8.0 has started it. TLS then goes through to it, unless the proxy must read or answer the
+client.
 
 While an endpoint's Postgres starts or stops, it closes new connections unanswered (tcp_gate.c in postgres_ext). So a
 proxy with a cached address asks the control plane again, and its client waits instead of getting an error.
@@ -56,7 +55,7 @@ from neon_services.proxy.tcp.detached import DetachedSessions
 from neon_services.proxy.tcp.kept_session import KeptSession, ResumeOrder, first_packet, may_keep, resume_packet
 from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
 from neon_services.proxy.tcp.peeking import peek, watched
-from neon_services.proxy.tcp.scram_login import authenticate, channel_binding
+from neon_services.proxy.tcp.scram_login import authenticate, channel_binding, with_certificate
 
 log = logging.getLogger(__name__)
 
@@ -263,7 +262,7 @@ class PostgresFront:
         async def connect(compute: Compute) -> Backend:
             """The link has waited for the client's handshake, and its compute may have stopped meanwhile."""
             ready = opened.pop((compute.host, compute.port), None)
-            packet = first_packet(compute, startup, ends_tls=self._is_private(compute))
+            packet = first_packet(compute, with_certificate(startup, client.certificate), ends_tls=self._is_private(compute))
             return await Backend.connect(compute, packet, ready, client.certificate)
 
         backend = await self._computes.reach_again(target, client.address, connect)

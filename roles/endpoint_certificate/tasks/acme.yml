@@ -8,5 +8,5 @@
 
 - name: End the renewal by ACME
   ansible.builtin.import_tasks: acme_remove.yml
-  when: not __endpoint_certificate_by_acme and cluster_machine.leader
+  when: cluster_machine.leader and not (__endpoint_certificate_by_acme and cluster_machine.runs | intersect(['control_plane', 'proxies']))
   tags: [endpoint_certificate]

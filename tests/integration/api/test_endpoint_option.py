@@ -6,14 +6,23 @@ import psycopg
 import pytest
 
 from tests import seeds
-from tests.support.control_plane_support import Project, running_whole
+from tests.support.control_plane_support import Project, Whole, running_whole
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
 
+class WithTlsAtComputes(Whole):
+    """The proxy then passes TLS through, and only Postgres sees the option."""
+
+    def start(self):
+        tls = self.base / "tls"
+        self.control.agent.argv += ["--tls-certificate", str(tls / "server.crt"), "--tls-key", str(tls / "server.key")]
+        super().start()
+
+
 @pytest.fixture(scope="module")
 def project():
-    with running_whole("option") as whole:
+    with running_whole("option", kind=WithTlsAtComputes) as whole:
         yield Project(whole, "option")
 
 

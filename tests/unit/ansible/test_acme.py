@@ -110,12 +110,12 @@ def test_acme_needs_a_control_plane_and_the_same_settings_everywhere() -> None:
     assert "provider differs" in problems(GROUPS, {"a": ACME, "b": ACME, "c": {}})[0]
 
 
-def test_only_with_acme_do_compute_hosts_and_other_control_planes_reach_a_control_plane() -> None:
+def test_only_with_acme_do_other_control_planes_reach_a_control_plane() -> None:
     def sources(variables: dict[str, str]) -> list[str]:
         hostvars = {host: variables | {"neon_address": f"192.0.2.{number}"} for number, host in enumerate("abc", 1)}
         return next(rule["sources"] for rule in firewall_rules(GROUPS, hostvars, "a") if rule["port"] == 1234)
 
-    assert (sources({}), sources(ACME)) == ([], ["192.0.2.2", "192.0.2.3"])
+    assert (sources({}), sources(ACME)) == ([], ["192.0.2.2"])
 
 
 def test_a_cluster_with_acme_needs_no_private_ca(load: Any) -> None:

@@ -11,7 +11,7 @@ const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
 function jdbc(uri) {
   const [, user, password, rest] = uri.match(/\/\/(.*?):(.*?)@(.*)/);
-  return `jdbc:postgresql://${rest}&user=${user}&password=${password}`;
+  return `jdbc:postgresql://${rest.replace("channel_binding", "channelBinding")}&user=${user}&password=${password}`;
 }
 
 const DRIVERS = {
@@ -52,7 +52,7 @@ export async function connect(context) {
     });
     fill(expiry, `It acts as ${role_name}, and ends with its sessions at ${dateTime(login.expires_at)}.`);
     const [, user, rest] = login.uri.match(/(.*@)[^.]+([^/]*)/);
-    return `${user}${endpoint_id}${pooled ? "-pooler" : ""}${rest}/${uriPart(database_name)}?sslmode=require`;
+    return `${user}${endpoint_id}${pooled ? "-pooler" : ""}${rest}/${uriPart(database_name)}?${login.uri.split("?")[1]}`;
   }
   let [text, turns] = ["", 0];
   const copy = copyButton(() => text);
