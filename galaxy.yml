@@ -1,7 +1,7 @@
 # The repository is also an Ansible collection. plugins/ links to the directories that ansible.cfg names in a clone.
 namespace: neon_services
 name: cluster
-version: 0.7.0
+version: 0.8.0
 readme: README.md
 authors: [Neon services contributors]
 description: Serverless Postgres on your own Debian servers, with Neon's architecture and stock Postgres

@@ -12,10 +12,11 @@ import ansible.module_utils
 # Ansible itself looks there for modules only.
 ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "module_utils"))
 
-from ansible.module_utils import neon_formats  # noqa: E402
+from ansible.module_utils import neon_age, neon_formats  # noqa: E402
 from ansible.module_utils import neon_vault as vault  # noqa: E402
 
 _OURS = {"group_vars", "group_vars/all", "group_vars/all/vault.yml"}  # what a run that was cut off leaves, with .neon-secrets
+_YES = ("y", "yes", "true")
 
 
 def _faults(answers: Mapping[str, Any]) -> Iterator[str]:
@@ -34,12 +35,17 @@ def _faults(answers: Mapping[str, Any]) -> Iterator[str]:
         yield "the bucket is the placeholder my-neon-bucket at AWS: set s3_bucket, and s3_endpoint for another provider"
     if (floating := answers["variables"].get("proxy_floating_address")) in servers:
         yield f"the floating address {floating} is that of a server: choose an unused address in their subnet"
-    if answers.get("production", "no") not in ("y", "yes", "true", "n", "no", "false"):
-        yield f"production is {answers['production']!r}: answer yes or no"
-    if not re.fullmatch(r"(/|s3://)[\w.-][\w./-]*", backups := answers.get("backups", "/var/backups/neon")):
-        yield f"backups is {backups!r}: use s3://BUCKET/PREFIX, or an absolute directory"
-    elif backups.startswith("s3://") and backups.split("/")[2] == bucket:
-        yield f"backups would go to the cluster's own bucket {bucket}, and be lost with it: name another bucket"
+    if not answers["client_networks"]:
+        yield "client_networks is missing: name the networks from which clients connect, or 0.0.0.0/0 for every address"
+    elif wrong := [one for one in answers["client_networks"] if not neon_formats.is_network(one)]:
+        yield f"client_networks has {wrong[0]!r}: use addresses or networks such as 198.51.100.0/24"
+    if answers["production"] not in (*_YES, "n", "no", "false"):
+        yield f"production is {answers['production']!r}: answer yes or no, or add -e production=true or -e production=false"
+    if (backups := answers["backups"]) or answers["production"] in _YES:
+        if not re.fullmatch(r"s3://[\w.-][\w./-]*", backups):
+            yield f"backups is {backups!r}: production needs a target that survives the servers, so use s3://BUCKET/PREFIX"
+        elif backups.split("/")[2] == bucket:
+            yield f"backups would go to the cluster's own bucket {bucket}, and be lost with it: name another bucket"
     if answers.get("ignores_backups"):
         yield "only a production inventory has backups: add -e production=true, or leave backups out"
     if answers.get("ignores_acme"):
@@ -57,6 +63,7 @@ def _faults(answers: Mapping[str, Any]) -> Iterator[str]:
 
 def new_vault(access_key: str, secret_key: str, acme_environment: Mapping[str, str] | None = None) -> str:
     """The text of an encrypted file of variables. The keys are marked so that Ansible does not take them for templates."""
+    age_secret_key, age_recipient = neon_age.new_key()
     text = (
         f"remote_storage_access_key: !unsafe {json.dumps(access_key.strip())}\n"
         f"remote_storage_secret_key: !unsafe {json.dumps(secret_key.strip())}\n"
@@ -64,6 +71,9 @@ def new_vault(access_key: str, secret_key: str, acme_environment: Mapping[str, s
         f'control_plane_password_key: "{secrets.token_hex(32)}"\n'
         "# Encrypts the bucket, which cannot be read without it. playbooks/rotate_root_key.yml changes it.\n"
         f'remote_storage_encryption_key: "{secrets.token_hex(32)}"\n'
+        "# Encrypts the backups. The servers get only the recipient, and a restore needs the secret key.\n"
+        f"vault_backup_age_recipient: {age_recipient}\n"
+        f"vault_backup_age_secret_key: {age_secret_key}\n"
     )
     if acme_environment:
         text += "# The DNS provider's credentials, for lego.\nendpoint_certificate_acme_environment:\n"

@@ -43,15 +43,15 @@ def _is_id(value: Any) -> bool:
     return isinstance(value, str) and _ID.fullmatch(value) is not None
 
 
-def problems(groups: Groups, hostvars: HostVars, runs: bool = False, without_tokens: bool = False) -> list[str]:
+def problems(groups: Groups, hostvars: HostVars, runs_without_tokens: bool = False) -> list[str]:
     """What is wrong with the inventory: each message names the variable, its value and the repair.
 
-    A cluster that ``runs`` already may go on without a mesh, and without a secret for tokens if it runs ``without_tokens``.
+    A cluster that ``runs_without_tokens`` needs no secret for them if the inventory turns them off.
     """
     if unreadable := list(dict.fromkeys(_type_problems(groups, hostvars))):
         return unreadable
     return [
-        *(() if runs else _undecided_mesh(groups, hostvars)),
+        *_undecided_mesh(groups, hostvars),
         *_mesh_problems(groups, hostvars),
         *_group_problems(groups, hostvars),
         *_identity_problems(groups, hostvars, "safekeepers", "safekeeper_node_id"),
@@ -62,22 +62,9 @@ def problems(groups: Groups, hostvars: HostVars, runs: bool = False, without_tok
         *_control_plane_problems(groups, hostvars),
         *_floating_address_problems(groups, hostvars),
         *_balancer_problems(groups, hostvars),
+        *_undecided_clients(groups, hostvars),
         *bucket_problems(groups, hostvars),
-        *_token_problems(groups, hostvars, optional=runs and without_tokens),
-    ]
-
-
-def warnings(groups: Groups, hostvars: HostVars) -> list[str]:
-    """What an existing cluster does without, and how to turn it on."""
-    found = [
-        "mesh_network is not set, so the hosts talk to each other without encryption. docs/operate/mesh.md says how to move the "
-        "cluster into a mesh; mesh_network: '' ends this warning"
-        for _ in _undecided_mesh(groups, hostvars)
-    ]
-    return found + [
-        "cluster_token_secret is not set, so authentication between services is off. To turn it on, set it to 64 hexadecimal digits "
-        "(openssl rand -hex 32) and run site.yml. Set firewall_other_ports: closed with it to keep the hosts' other ports closed"
-        for _ in _token_problems(groups, hostvars, optional=False)
+        *_token_problems(groups, hostvars, optional=runs_without_tokens),
     ]
 
 
@@ -160,6 +147,19 @@ def _undecided_mesh(groups: Groups, hostvars: HostVars) -> Iterator[str]:
         yield (
             "mesh_network is not set: choose a private IPv4 network that nothing else uses, such as 10.213.0.0/16, in "
             "which traffic between hosts is encrypted, or '' for a cluster without a mesh (docs/operate/mesh.md)"
+        )
+
+
+def _undecided_clients(groups: Groups, hostvars: HostVars) -> Iterator[str]:
+    def is_undecided(host: str) -> bool:
+        has_firewall = boolean(hostvars[host].get("firewall_enabled", True), strict=False)
+        is_set = "firewall_client_networks" in hostvars[host]
+        return has_firewall and not is_set and bool(cluster.client_ports(groups, hostvars, host))
+
+    if any(map(is_undecided, _serving(groups))):
+        yield (
+            "firewall_client_networks is not set: list the networks from which clients may connect, such as "
+            "[198.51.100.0/24], or ['0.0.0.0/0', '::/0'] to admit every address"
         )
 
 
@@ -293,12 +293,12 @@ def _balancer_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
 
 def _token_problems(groups: Groups, hostvars: HostVars, *, optional: bool) -> Iterator[str]:
     for host in groups.get("safekeepers", [])[:1]:
-        needed = not optional or boolean(hostvars[host].get("cluster_tokens", False))
+        needed = not optional or boolean(hostvars[host].get("cluster_tokens", True))
         if needed and not any(name in hostvars[host] for name in ("cluster_token_secret", "control_plane_password_key")):
             yield (
                 "cluster_token_secret is not set: the token signing keys of all services derive from it. Use 64 hexadecimal "
                 "digits (openssl rand -hex 32) that you keep secret"
-            )
+            ) + (". Also set firewall_other_ports: closed, which has been this cluster's default" if optional else "")
 
 
 def _compute_problems(groups: Groups, hostvars: HostVars, known: set[tuple[str, str]]) -> Iterator[str]:
@@ -342,6 +342,5 @@ class FilterModule:
             "neon_readiness_addresses": cluster.readiness_addresses,
             "neon_peers": cluster.peers,
             "neon_problems": problems,
-            "neon_warnings": warnings,
         }
         return caching_hostvars(filters)

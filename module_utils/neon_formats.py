@@ -17,6 +17,10 @@ def is_ipv4(value: Any) -> bool:
     return _parses(ipaddress.IPv4Address, str(value))
 
 
+def is_network(value: Any) -> bool:
+    return _parses(lambda text: ipaddress.ip_network(text, strict=False), str(value))
+
+
 def entries(value: Any) -> list[str]:
     """Of a list, which may be typed as text with commas."""
     return [str(entry).strip() for entry in (value if isinstance(value, list) else str(value).split(",")) if str(entry).strip()]

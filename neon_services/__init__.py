@@ -2,6 +2,6 @@
 
 from neon_services.compat import former_paths
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 former_paths.install()

@@ -4,8 +4,8 @@
 #   ansible-playbook playbooks/init.yml -i localhost, --ask-vault-pass -e dest=inventory/mine
 #
 # It prompts for every value that -e does not set. The S3 keys may come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
-# Last it asks whether the cluster is for production, unless -e has set the servers, the user, the zone and the bucket.
-# For production it offers a certificate by ACME. The DNS provider's credentials come from the environment.
+# The clients' networks and the question about production have no defaults. If -e has set the servers, the user, the zone and the
+# bucket, it asks nothing more. For production it offers a certificate by ACME. The DNS provider's credentials come from the environment.
 #
 # More: docs/start/three-servers.md
 
@@ -42,21 +42,26 @@
     __init_access_key: "{{ s3_access_key or lookup('ansible.builtin.env', 'AWS_ACCESS_KEY_ID') }}"
     __init_secret_key: "{{ s3_secret_key or lookup('ansible.builtin.env', 'AWS_SECRET_ACCESS_KEY') }}"
     __init_vault: "{{ __init_dest }}/group_vars/all/vault.yml"
-    __init_production_answer: "{{ production | default(__init_asked_production.answer) | default('no', true) | string | lower }}"
+    __init_production_answer: "{{ production | default(__init_asked_production.answer) | default('') | string | lower }}"
     __init_production: "{{ __init_production_answer in ['y', 'yes', 'true'] }}"
     __init_floating_address: "{{ floating_address | default(__init_asked_address.answer) | default('') }}"
-    __init_backups: "{{ backups | default(__init_asked_backups.answer) | default('/var/backups/neon', true) }}"
+    __init_backups: "{{ backups | default(__init_asked_backups.answer) | default('') }}"
+    __init_client_networks: "{{ client_networks | default(__init_asked_clients.answer) | default('') | neon_list }}"
     __init_acme_provider: "{{ acme_provider | default(__init_asked_provider.answer) | default('') }}"
     __init_acme_email: "{{ acme_email | default(__init_asked_email.answer) | default('') }}"
     __init_acme_names: "{{ acme_variables | default(__init_asked_variables.answer) | default('') | neon_list }}"
     __init_acme_environment: "{{ dict(__init_acme_names | zip(query('ansible.builtin.env', *__init_acme_names))) }}"
     ansible_python_interpreter: "{{ ansible_playbook_python }}"
   tasks:
-    # A program that types the answers above and no more must come to its end.
+    - name: Ask for the clients' networks
+      neon_question:
+        prompt: "The networks from which clients connect, separated by commas (0.0.0.0/0 admits every address)"
+      register: __init_asked_clients
+      when: client_networks is not defined and not __init_scripted
+
     - name: Ask whether the cluster is for production
       neon_question:
-        prompt: "Is this for production, with a standby, no suspension, monitoring and backups? yes or no [no, after a minute]"
-        timeout_s: 60
+        prompt: "Is this for production, with a standby, no suspension, monitoring and backups? yes or no"
       register: __init_asked_production
       when: production is not defined and not __init_scripted
 
@@ -68,7 +73,7 @@
 
     - name: Ask where backups go
       neon_question:
-        prompt: "Where backups go: s3://BUCKET/PREFIX with the same keys, or a directory on the first server [/var/backups/neon]"
+        prompt: "Where backups go: s3://BUCKET/PREFIX of another bucket, which the same keys open"
       register: __init_asked_backups
       when: backups is not defined and __init_production and not __init_scripted
 
@@ -99,6 +104,7 @@
       vars:
         __init_faults: >-
           {{ {'servers': __init_servers, 'dest': __init_dest, 'production': __init_production_answer, 'backups': __init_backups,
+              'client_networks': __init_client_networks,
               'ignores_backups': backups is defined and not __init_production | bool,
               'words': {'ssh_user': ssh_user, 'zone': zone, 's3_region': s3_region, 's3_bucket': s3_bucket},
               'variables': {'neon_zone': zone, 'remote_storage_endpoint': s3_endpoint, 'remote_storage_bucket': s3_bucket,
@@ -146,7 +152,7 @@
       ansible.builtin.debug:
         msg: >-
           The zone is {{ zone }}, and the bucket {{ s3_bucket }} at {{ s3_endpoint or 'AWS' }}.
-          {{ 'Production: a standby, kept sessions, no suspension, monitoring, and backups to ' ~ __init_backups if __init_production
+          {{ 'Production: a standby, kept sessions, no suspension, monitoring, and encrypted backups to ' ~ __init_backups if __init_production
              else 'Not for production: no standby, monitoring or backups' }}.
           Commit {{ __init_dest }}, and keep the vault password elsewhere: disaster recovery needs both. Then deploy:
           ansible-playbook {{ 'site.yml' if (__init_here ~ '/site.yml') is file else 'neon_services.cluster.site' }}

@@ -101,7 +101,10 @@ def _try(version: str, python: str) -> str:
         (operator / "password").write_text("of the vault")
         run("ansible-galaxy", "collection", "build", f"--output-path={operator}")
         run("ansible-galaxy", "collection", "install", *map(str, operator.glob("*.tar.gz")))
-        keys = ["--extra-vars=s3_access_key=a s3_secret_key=b", "--vault-password-file=password"]
+        keys = [
+            "--extra-vars=s3_access_key=a s3_secret_key=b client_networks=192.0.2.0/24 production=false",
+            "--vault-password-file=password",
+        ]
         run("ansible-playbook", "neon_services.cluster.init", *keys, directory=operator)
         module = "--module-name=neon_services.cluster.neon_artifact"
         run("ansible", "localhost", module, f"--args={json.dumps(arguments)}", interpreter, directory=operator)

@@ -58,7 +58,7 @@ DEVIATIONS = [
         "suites differential aging",
         _NETWORK,
         "Their services are processes on loopback, without hosts.",
-        twin="story-from-0.6.0",
+        twin="story-from-0.7.0",
     ),
     Deviation(
         "aging",
@@ -106,7 +106,7 @@ DEVIATIONS = [
         "simulation",
         (DEBIAN_13, *_NETWORK, KEPT_SESSIONS),
         "The simulations have no Postgres, relay or ARP. Only the simulation of failover has standbys and an election.",
-        twin="story-from-0.6.0",
+        twin="story-from-0.7.0",
     ),
     Deviation(
         "simulation/planted.py",
@@ -152,19 +152,19 @@ DEVIATIONS = [
         "story:from-0-1-0 story:from-0-2-0 story:from-0-3-0 story:from-0-4-0",
         _SERVERS_AND_ENDPOINT,
         "The inventory is one that the release accepted, and it had no kept sessions.",
-        twin="story-from-0.6.0",
+        twin="story-from-0.7.0",
     ),
     Deviation(
         "story:sessions",
         (DEBIAN_13, FLOATING_ADDRESS),
         "Only Debian 12's mirror has two builds of Postgres. A proxy on a compute host would end its sessions at the reboot.",
-        twin="story-from-0.6.0 story-one-address",
+        twin="story-from-0.7.0 story-one-address",
     ),
     Deviation(
         "story:from-0-1-0",
         (MESH,),
         "That release had no mesh.",
-        twin="story-from-0.6.0",
+        twin="story-from-0.7.0",
     ),
     Deviation(
         "story:debian",
@@ -176,7 +176,7 @@ DEVIATIONS = [
         "story:majors",
         (*_SERVERS_AND_ENDPOINT, MESH),
         "It runs every service on one host, with other builds of Postgres, which are made for Debian 12.",
-        twin=f"story-from-0.6.0 {_UPGRADE_IN_PRODUCTION}",
+        twin=f"story-from-0.7.0 {_UPGRADE_IN_PRODUCTION}",
     ),
     Deviation(
         "story:backups story:mirror-wipe",

@@ -15,6 +15,7 @@ RELEASES = {
     "0.4.0": "576b68b0",
     "0.5.0": "3f445303",
     "0.6.0": "982bf42f",
+    "0.7.0": "1289e0e4",
 }
 #: Those whose Python names stay. Newer names are internal (docs/operate/upgrade.md).
 WITH_PUBLIC_NAMES = [RELEASES[version] for version in ("0.1.0", "0.2.0", "0.3.0")]

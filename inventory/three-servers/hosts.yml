@@ -8,6 +8,7 @@ all: # also for hosts that you add later, such as a mirror
   vars:
     ansible_user: "root" # root, or a user with sudo
     mesh_network: 10.213.0.0/16 # any private network that the servers do not use
+    firewall_client_networks: ["198.51.100.0/24"] # only these reach ports 5432 and 443
     neon_zone: "db.example.org" # point the DNS name *.ZONE at all three servers
     remote_storage_endpoint: "" # empty for AWS
     remote_storage_region: "eu-central-1"

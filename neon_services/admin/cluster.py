@@ -40,6 +40,7 @@ class Timeline:
     safekeepers: list[int] = field(default_factory=list)  #: empty without a control plane
     changing: bool = False  #: it is being created, or moved to other safekeepers
     branch_id: str = ""
+    default: bool = False  #: it is that of its project's default branch
 
 
 @dataclass(frozen=True)
@@ -189,7 +190,14 @@ def _tenant(found: dict[str, Any]) -> Tenant:
         found["tenant_id"],
         found["pageserver"],
         [
-            Timeline(one["timeline_id"], one["branch"], one["safekeepers"], one["changing"], one.get("branch_id", ""))
+            Timeline(
+                one["timeline_id"],
+                one["branch"],
+                one["safekeepers"],
+                one["changing"],
+                one.get("branch_id", ""),
+                one.get("default", False),
+            )
             for one in found["placement"]
         ],
         found["project_id"],

@@ -3,4 +3,4 @@
 from tests.releases import RELEASES
 
 #: The images whose volumes must open, by commit. The first is no release, and runs three safekeepers instead of one.
-EARLIER_IMAGES = {commit: f"neon-local:{commit}" for commit in ("ad0f7999", RELEASES["0.6.0"])}
+EARLIER_IMAGES = {commit: f"neon-local:{commit}" for commit in ("ad0f7999", RELEASES["0.6.0"], RELEASES["0.7.0"])}

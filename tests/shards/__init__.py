@@ -328,7 +328,7 @@ SHARDS = {
         "roles/neon_services/ roles/postgres/ playbooks/update_postgres.yml */neon_artifact */neon_libraries */neon_install"
         " */neon_service */neon_sources compat/ tests/releases.py docs/operate/upgrade",
         "released upgrade postgres pgbench sessions majors debian",
-        "from-0.6.0 from-0.1.0 from-0.2.0 from-0.3.0 from-0.4.0 from-0.5.0 sessions majors debian",
+        "from-0.7.0 from-0.1.0 from-0.2.0 from-0.3.0 from-0.4.0 from-0.5.0 from-0.6.0 sessions majors debian",
     ),
     "disasters": _stories(
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"
@@ -353,6 +353,6 @@ _IN_GATE = (
     " browser-quick safekeeper-quick compute-quick endpoints-quick sessions-quick api-quick published-clients-quick"
     " operator-quick follow-quick major-upgrade-quick prefetch rows backup pageserver"
     " safekeeper-units pageserver-units proxy-units control-plane-units release-units ansible-units recovery partitions"
-    " debian-python suites-15 quick-16 quick-18 cassert-quick story-three-servers story-from-0.6.0 story-recover story-sessions"
+    " debian-python suites-15 quick-16 quick-18 cassert-quick story-three-servers story-from-0.7.0 story-recover story-sessions"
 )
 GATE = [MAKE_TEST, *(PARTS[name] for name in _IN_GATE.split())]

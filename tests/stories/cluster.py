@@ -78,6 +78,7 @@ class Cluster:
             "remote_storage_access_key": "NEONTESTACCESS",
             "remote_storage_secret_key": "not-a-secret-but-a-test-value",
             "neon_zone": "db.test",
+            "firewall_client_networks": ["0.0.0.0/0", "::/0"],
             "mesh_network": profile.MESH_NETWORK,
             "control_plane_password_key": "0" * 64,
             "projects_hostaddr": "{{ hostvars[groups.proxies[0]].ansible_host }}",

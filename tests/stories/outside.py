@@ -1,7 +1,6 @@
 """The production inventory of init.yml with a mirror and backups, operated only by the manual's commands."""
 
 import json
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,18 +11,12 @@ from tests.stories.cluster import Cluster, Failed, say
 from tests.stories.layouts import MORE_PACKAGES, SERVERS
 from tests.stories.mirror import mirror_follows
 from tests.stories.steps import Steps
-from tests.stories.three_servers import Operator, deploy, expect_production, initialized, resolve
+from tests.stories.three_servers import Operator, create_backup_bucket, deploy, expect_production, initialized, resolve
 from tests.waiting import wait_until
 
 Deployment = tuple[Cluster, Operator]
 _NEW_SERVERS = ("oak", "ash", "elm")
 _MIRROR_LAG_MAX_S = 30
-_CREATE_BUCKET = """
-import sys, boto3
-url, access_key, secret_key = sys.argv[1:]
-s3 = boto3.client("s3", "us-east-1", endpoint_url=url, aws_access_key_id=access_key, aws_secret_access_key=secret_key)
-s3.create_bucket(Bucket="copies")
-"""
 
 
 def edit(operator: Operator, replacements: dict[str, str]) -> None:
@@ -70,8 +63,7 @@ def deployed_after_a_refusal() -> Iterator[Deployment]:
         for host in (*SERVERS, "far"):
             cluster.lab("exec", host, "--", "test", "!", "-e", "/etc/neon")
 
-        keys = (cluster.variables[f"remote_storage_{name}_key"] for name in ("access", "secret"))
-        cluster.lab("run", "--", sys.executable, "-c", _CREATE_BUCKET, f"http://{store}", *keys)
+        create_backup_bucket(cluster)
         edit(operator, {"/proc/mirror": "/var/lib/mirror", f'["{store}"]': "[]", "https://127.0.0.1:9": "null"})
         deploy(cluster, operator)
         expect_production(cluster)

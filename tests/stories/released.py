@@ -1,4 +1,4 @@
-"""A cluster of each released commit is upgraded to the working tree under load, with its inventory unchanged."""
+"""A cluster of each released commit is upgraded to the working tree under load."""
 
 import copy
 import json
@@ -31,7 +31,9 @@ def from_0_1_0() -> None:
     """Without a control plane, a mesh or tokens: the inventory lists tenants and computes."""
     with Cluster("from-0-1-0", copy.deepcopy(_FIRST_GROUPS)) as cluster:
         timelines = [{"id": _MAIN, "pg_version": 15}]
-        cluster.variables = {name: value for name, value in cluster.variables.items() if re.search("storage|_cache", name)} | {
+        cluster.variables = {
+            name: value for name, value in cluster.variables.items() if re.search("storage|_cache|firewall", name)
+        } | {
             "neon_tenants": [{"id": _TENANT, "pageserver": "two", "timelines": timelines}],
             "compute_roles": [{"name": "app", "password": _PASSWORD}],
             "compute_databases": [{"name": "app", "owner": "app"}],
@@ -47,16 +49,20 @@ def from_0_1_0() -> None:
         branch = cluster.home / "branch"
         branch.write_text(_compute_uri(cluster, "one"))
         with cluster.clients() as log:
-            said = _upgrade(cluster, branch, log)
-            for warning in ("mesh_network is not set", "cluster_token_secret is not set", "compute_mode is deprecated"):
-                if warning not in " ".join(said.split()):
-                    raise Failed(f"the upgrade did not warn that {warning}")
+            cluster.clone = REPOSITORY
+            said = " ".join(cluster.play("site.yml", fails_with="Nothing was changed").split())
+            for refusal in ("mesh_network is not set", "cluster_token_secret is not set"):
+                if refusal not in said:
+                    raise Failed(f"preflight did not say that {refusal}")
+            cluster.variables |= {"mesh_network": "", "cluster_tokens": False}
+            if "compute_mode is deprecated" not in " ".join(_upgrade(cluster, branch, log).split()):
+                raise Failed("the upgrade did not warn that compute_mode is deprecated")
             if "reject\n" not in cluster.lab("exec", "one", "--", "nft", "list", "table", "inet", "neon"):
                 raise Failed("the upgrade has opened the host's other ports")
             if "the tag neon_services is deprecated" not in cluster.play("site.yml", "--tags", "neon_services,firewall_run"):
                 raise Failed("a run with tags of 0.1.0 has no deprecation note")
             _expect_status(cluster, 200)
-            cluster.variables["cluster_token_secret"] = "5" * 64
+            cluster.variables |= {"cluster_token_secret": "5" * 64, "cluster_tokens": True}
             cluster.play("site.yml")
             _expect_status(cluster, 401)
             del cluster.variables["cluster_token_secret"]
@@ -169,4 +175,5 @@ PARTS = {
     "from-0.4.0": partial(from_release, "0.4.0"),
     "from-0.5.0": partial(from_release, "0.5.0", EVERY_SERVICE),
     "from-0.6.0": partial(from_release, "0.6.0", EVERY_SERVICE),
+    "from-0.7.0": partial(from_release, "0.7.0", EVERY_SERVICE),
 }

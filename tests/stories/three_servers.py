@@ -9,6 +9,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
@@ -27,6 +28,12 @@ _NEW_SERVERS = ("oak", "ash", "elm")
 _VAULT_PASSWORD = "what the operators share"
 _CA = "inventory/.neon-secrets/certificates/db.example.org/ca-private.pem"
 _GIT = "git -c user.name=operator -c user.email=operator@example.org"
+_CREATE_BUCKET = """
+import sys, boto3
+url, access_key, secret_key = sys.argv[1:]
+s3 = boto3.client("s3", "us-east-1", endpoint_url=url, aws_access_key_id=access_key, aws_secret_access_key=secret_key)
+s3.create_bucket(Bucket="copies")
+"""
 
 
 class Operator:
@@ -99,7 +106,9 @@ def deployed(name, more_answers):
 @contextmanager
 def in_production():
     def answers(cluster):
-        return {"for production": "yes", "IPv4 address": cluster.floating_address(), "backups go": "", "DNS provider": ""}
+        create_backup_bucket(cluster)
+        backups = {"backups go": "s3://copies/neon", "DNS provider": ""}
+        return {"for production": "yes", "IPv4 address": cluster.floating_address(), **backups}
 
     with deployed("three-servers", answers) as (cluster, first, _):
         expect_production(cluster)
@@ -137,6 +146,11 @@ PARTS = {
 }
 
 
+def create_backup_bucket(cluster):
+    keys = (cluster.variables[f"remote_storage_{name}_key"] for name in ("access", "secret"))
+    cluster.lab("run", "--", sys.executable, "-c", _CREATE_BUCKET, f"http://{cluster.address('store')}:8333", *keys)
+
+
 def write_inventory(cluster, operator, more_answers):
     operator.run(documented("ansible-galaxy collection build") + f" --output-path {operator.directory}", REPOSITORY)
     operator.run(documented("ansible-galaxy collection install neon_services-cluster") + "; rm *.tar.gz")
@@ -150,6 +164,7 @@ def write_inventory(cluster, operator, more_answers):
         r"The bucket \[": "",
         "access key": cluster.variables["remote_storage_access_key"],
         "secret key": cluster.variables["remote_storage_secret_key"],
+        "clients connect": f"{cluster.address('store').rpartition('.')[0]}.0/24",
     }
     if "WARNING" in (
         said := operator.converse(documented("ansible-playbook neon_services.cluster.init"), answers | more_answers)

@@ -69,6 +69,7 @@ def run() -> None:
             "firewall_client_network": "10.203.0.0/16, 192.0.2.0/24",
             **{f"{service}_data_dir": f"/home/neon/{service}" for service in ("safekeeper", "pageserver", "compute_agent")},
         }
+        del cluster.variables["firewall_client_networks"]
         cluster.play("site.yml", fails_with="firewall_client_network is unknown: did you mean firewall_client_networks?")
         cluster.variables["firewall_client_networks"] = cluster.variables.pop("firewall_client_network")
         cluster.play("site.yml")

@@ -50,7 +50,12 @@ def test_the_profile_is_what_init_writes_for_production():
     jinja = jinja2.Environment(trim_blocks=True)
     jinja.filters["to_json"], jinja.tests["match"] = json.dumps, str.startswith
     answers = dict.fromkeys(("ssh_user", "zone", "s3_endpoint", "s3_region", "s3_bucket", "__init_backups"), "x")
-    answers |= {"__init_servers": ["a"], "__init_production": True, "__init_floating_address": "192.0.2.1"}
+    answers |= {
+        "__init_servers": ["a"],
+        "__init_client_networks": [],
+        "__init_production": True,
+        "__init_floating_address": "192.0.2.1",
+    }
     template = jinja.from_string((REPOSITORY / "playbooks/templates/hosts.yml.j2").read_text())
     written = yaml.safe_load(template.render(answers))["all"]["vars"]
     told = Cluster("new", {})

@@ -7,6 +7,7 @@ remote_storage_secret_key: "{{ lookup('ansible.builtin.password', lab_secrets ~ 
 control_plane_password_key: "{{ lookup('ansible.builtin.password', lab_secrets ~ '/password_key', length=64, chars=['0123456789abcdef']) }}"
 
 mesh_network: 10.213.0.0/16
+firewall_client_networks: ["0.0.0.0/0", "::/0"] # the lab's network is private
 
 # This domain is not in DNS, so connection strings include the address of the proxy.
 neon_zone: db.test

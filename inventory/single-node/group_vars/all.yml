@@ -24,5 +24,6 @@ compute_databases:
   - name: app
     owner: app
 
-# Off here: this server may have other duties, and nothing but the SQL port listens outside. Set true to turn it on.
+# Off here: this server may have other duties, and nothing but the SQL port listens outside. To turn it on, set true and
+# firewall_client_networks.
 firewall_enabled: false

@@ -1,5 +1,6 @@
 all:
   vars:
+    firewall_client_networks: ["0.0.0.0/0", "::/0"]
     remote_storage_bucket: neon
     remote_storage_access_key: NEONTESTACCESS
     remote_storage_secret_key: not-a-secret-but-a-test-value

@@ -6,7 +6,7 @@
   register: keys
   no_log: true
   vars:
-    certificates: {broker1: [/etc/neon/endpoints-neon-proxy.key], compute1: [/etc/neon/endpoints-postgres.key]}
+    certificates: {broker1: [/etc/neon/endpoints-neon-proxy.key]}
 
 - name: Search the output
   ansible.builtin.assert:

@@ -1,6 +1,7 @@
 # Four hosts, each of which has several duties, as small clusters have them.
 all:
   vars:
+    firewall_client_networks: ["0.0.0.0/0", "::/0"]
     remote_storage_bucket: neon
     remote_storage_access_key: NEONTESTACCESS
     remote_storage_secret_key: not-a-secret-but-a-test-value

@@ -44,7 +44,7 @@ def _directory(text: str) -> Path:
 
 def _add_common_options(parser: argparse.ArgumentParser, target_flag: str) -> None:
     add = parser.add_argument
-    add("branches", nargs="+", metavar="PROJECT/BRANCH", help="a branch; each part is a name or an id")
+    add("branches", nargs="+", metavar="PROJECT/BRANCH", help="a branch, each part a name or an id; '*': every default branch")
     add(target_flag, dest="target", required=True, metavar="TARGET", help="a directory, or s3://BUCKET/PREFIX")
     add("--s3-endpoint", metavar="URL", help="of a store other than AWS; credentials come from where the AWS CLI finds them")
     add("--s3-region", default="us-east-1", metavar="REGION", help="region of the bucket (default: %(default)s)")
@@ -109,7 +109,13 @@ def verify(arguments: argparse.Namespace) -> Result:
     target = Target(arguments.target, arguments.s3_endpoint, arguments.s3_region)
     directory, programs = arguments.directory or Path(tempfile.gettempdir()), arguments.pg_distrib_dir or POSTGRES
     drills = reports.read_drills(arguments.reports) if arguments.reports else {}
-    chosen = {name: drills.setdefault(name, DrillReport()) for name in arguments.branches}
+    names = arguments.branches
+    if reports.EVERY_DEFAULT in names:
+        if arguments.reports is None:
+            raise ConfigError("'*' needs the schedule's --reports: without it, name each branch as PROJECT/BRANCH")
+        names = list(reports.read_backups(arguments.reports).branches)
+    if not (chosen := {name: drills.setdefault(name, DrillReport()) for name in names}):
+        return Result(message="There is no backup to verify yet.")
     if arguments.rotate:
         longest = min(chosen, key=lambda name: (bool(chosen[name].error), chosen[name].passed_s))
         chosen = {name: report for name, report in chosen.items() if name == longest or report.error}

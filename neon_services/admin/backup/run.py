@@ -1,6 +1,7 @@
 """One run of ``neon-admin backup``. A branch that fails does not hold up the others."""
 
 import contextlib
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -10,9 +11,10 @@ from neon_services.admin.backup import metrics, reports
 from neon_services.admin.backup.age import checked_recipients
 from neon_services.admin.backup.branch import BranchBackup, Placement, Policy
 from neon_services.admin.backup.catalog import format_time
+from neon_services.admin.backup.reports import EVERY_DEFAULT
 from neon_services.admin.backup.source import WalSource
 from neon_services.admin.backup.target import Target
-from neon_services.admin.cluster import Cluster, Node, Tenant, Timeline
+from neon_services.admin.cluster import Cluster, Node, Tenant, Timeline, branch_names
 from neon_services.admin.output import Result
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.lsn import format_lsn
@@ -22,7 +24,7 @@ from neon_services.protocols.backup_reports import BackupReport, BranchReport
 class Run:
     def __init__(self, cluster: Cluster, names: list[str], target: Target, policy: Policy, reports_dir: Path | None) -> None:
         self._cluster, self._target, self._policy, self._reports_dir = cluster, target, policy, reports_dir
-        self._names = list(dict.fromkeys(names))
+        self._wanted, self._names = names, [name for name in dict.fromkeys(names) if name != EVERY_DEFAULT]
         self._backups: dict[str, BranchBackup] = {}
         self._placements: dict[str, Placement] = {}  # of the branches whose last copy of WAL succeeded
         self._errors: dict[str, Exception] = {}  # of this run
@@ -37,6 +39,11 @@ class Run:
 
     def perform(self, identity: Path | None, *, new_base: bool) -> Result:
         """The key in ``identity`` is a further recipient. Raises the first error if every branch has failed."""
+        if EVERY_DEFAULT in self._wanted:
+            self._add_default_branches()
+        if not self._names:
+            self._report(ended=True)
+            return Result(message="There is no project to back up.")
         with self._attempt(*self._names):
             self._policy = replace(self._policy, recipients=checked_recipients(self._policy.recipients, identity))
             self._copy_wal()
@@ -56,6 +63,17 @@ class Run:
             problems=[f"{name}: {error}" for name, error in self._errors.items()],
             notes=[f"{name}: {event}." for name, backup in self._backups.items() for event in backup.events],
         )
+
+    def _add_default_branches(self) -> None:
+        """If the projects cannot be listed, the last report stays and becomes overdue. Raises NeonError."""
+        self._cluster.require_control_plane()
+        tenants = [tenant for tenant in self._cluster.tenants() if not tenant.deleted]
+        uses = Counter(tenant.name for tenant in tenants)
+        for tenant in tenants:
+            for timeline in (timeline for timeline in tenant.timelines if timeline.default):
+                spellings = branch_names((tenant.name, tenant.project_id), (timeline.branch, timeline.branch_id))
+                if not any(name in self._wanted for name in spellings):
+                    self._names.append(f"{tenant.name if uses[tenant.name] == 1 else tenant.project_id}/{timeline.branch}")
 
     @contextlib.contextmanager
     def _attempt(self, *names: str) -> Iterator[None]:

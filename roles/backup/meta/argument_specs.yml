@@ -4,7 +4,9 @@ argument_specs:
     description: Runs on every control plane host. Those other than backup_host lose the schedule. It deletes no backup.
     options:
       backup_branches:
-        description: The branches to back up, each as PROJECT/BRANCH. To end the schedule, empty it and keep backup_target.
+        description: >-
+          The branches to back up, each as PROJECT/BRANCH, or * for the default branch of every project. To end the schedule,
+          empty it and keep backup_target.
         type: list
         elements: str
       backup_host:

@@ -3,7 +3,7 @@ cluster_user: neon
 # Where the configuration of every service is.
 cluster_config_dir: /etc/neon
 # Services ask each other, computes and operators for tokens. If false, whoever reaches a port may read and change everything there.
-cluster_tokens: "{{ cluster_token_secret != cluster_open_secret }}"
+cluster_tokens: true
 # What all keys for tokens are made of: 64 hexadecimal digits.
 cluster_token_secret: "{{ control_plane_password_key | default(cluster_open_secret) }}"
 # Raise it by one to have other keys and tokens.

@@ -11,10 +11,9 @@ argument_specs:
         type: path
         default: /etc/neon
       cluster_tokens:
-        description: >-
-          Require token authentication between services; without it, any client of a port has full access. Defaults to true
-          (false in a 0.1.0 cluster without cluster_token_secret).
+        description: Require token authentication between services; without it, any client of a port has full access.
         type: bool
+        default: true
       cluster_token_secret:
         description: >-
           Secret from which token keys are derived, 64 hex digits. Defaults to control_plane_password_key; required in a new

@@ -87,7 +87,7 @@
   run_once: true
   vars:
     __cluster_faults: >-
-      {{ groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars, __cluster_runs, __cluster_keys | length == 0)
+      {{ groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars, __cluster_runs and __cluster_keys | length == 0)
          + groups | neon_certificate_problems(hostvars) + groups | neon_postgres_problems(hostvars, __cluster_answers) + __cluster_secrets.faults
          + __cluster_wanted_projects | neon_project_problems([] if __cluster_is_new else __cluster_listed_projects)
          + groups | neon_acme_problems(hostvars)
@@ -115,7 +115,7 @@
   when: __cluster_warnings | length > 0
   vars:
     __cluster_warnings: >-
-      {{ groups | neon_warnings(hostvars) + groups | neon_deprecated(hostvars, ansible_run_tags + ansible_skip_tags)
+      {{ groups | neon_deprecated(hostvars, ansible_run_tags + ansible_skip_tags)
          + __cluster_secrets.notes + __cluster_mixed + __cluster_outages.tolerated
          + ([__cluster_injected] if lookup('ansible.builtin.config', 'INJECT_FACTS_AS_VARS') else []) }}
     __cluster_injected: >-

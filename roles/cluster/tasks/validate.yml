@@ -4,5 +4,5 @@
     fail_msg: "The inventory is not valid:\n{{ cluster_problems | map('regex_replace', '^', '- ') | join('\n') }}"
     quiet: true
   vars:
-    cluster_problems: "{{ groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars, runs=true, without_tokens=true) }}"
+    cluster_problems: "{{ groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars, runs_without_tokens=true) }}"
   tags: [always]

@@ -20,10 +20,9 @@ argument_specs:
         description: Deprecated. A port to keep open in addition to those of sshd, which are detected.
         type: int
       firewall_client_networks:
-        description: Networks from which clients may connect to proxies and static computes.
+        description: Networks from which clients may connect to proxies and static computes. The inventory must set it.
         type: list
         elements: str
-        default: ["0.0.0.0/0", "::/0"]
       firewall_extra_rules:
         description: Additional rules, in nftables syntax.
         type: list

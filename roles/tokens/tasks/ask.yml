@@ -27,4 +27,3 @@
   run_once: true
   when:
     - __tokens_found.open and (__tokens_absent | length > 0 or not cluster_tokens | bool)
-    - cluster_token_secret != cluster_open_secret # preflight has said so

@@ -58,7 +58,7 @@ def after_newest_base(backups):
     wait_until(lambda: time.time() > backups.catalog()["chains"][-1]["bases"][-1]["time_s"], "the base's time", 5)
 
 
-@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0", "0.7.0"])
 def test_the_backup_of_a_release_is_continued(whole, shell, shop, version):
     backups = Backups(admin_shell(whole, whole.base / f"released-{version}", released_python(RELEASES[version]).parent), shop)
     early = insert(shop)
@@ -346,6 +346,18 @@ def test_the_drill_runs_the_stored_script_without_privileges_or_network(shell, s
         "echo $(id -un) $(grep -c : /proc/net/dev) ${AWS_ACCESS_KEY_ID-none} >&2; exit 1"
     )
     assert shell.run(documented("sudo neon-admin verify-backup", names), status=1) == "error: nobody 1 none\n"
+
+
+def test_a_star_covers_the_default_branch_of_every_project(whole, shell, shop, new_project):
+    twins, reports = [new_project(name="twin") for _ in range(2)], shell.directory / "every-default"
+    backups = Backups(shell, twins[0])
+    twins[0].make_branch("dev")
+    reports.mkdir()
+    backups.shell.run(f"neon-admin backup '*' shop/main --to {backups.target} --reports {reports}")
+    covered = json.loads((reports / "backups.json").read_text())["branches"]
+    assert covered.keys() == {"shop/main", *(f"{twin.id}/main" for twin in twins)}
+    assert all(branch["complete_s"] and not branch["error"] for branch in covered.values())
+    assert "no corruption" in shell.run(f"neon-admin verify-backup '*' --from {backups.target} --reports {reports} --rotate")
 
 
 def test_bad_input(shell, shop):

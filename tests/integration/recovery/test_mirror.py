@@ -126,7 +126,7 @@ def test_a_destroyed_bucket_is_restored_to_a_time_before(disaster):
         assert digest(shop) == expected
 
 
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def test_the_mirror_of_a_release_is_continued(version):
     with running_whole("mirror-old", kind=Mirrored) as whole:
         shop, program = Project(whole, "shop"), whole.mirror.argv[0]

@@ -30,7 +30,7 @@ class Inventory:
             for number, host in enumerate(self.groups["all"], 1)
         }
         for variables in self.hostvars.values():
-            variables["mesh_network"] = ""
+            variables |= {"mesh_network": "", "firewall_client_networks": ["198.51.100.0/24"]}
         for number, host in enumerate(self.groups["safekeepers"], 1):
             self.hostvars[host]["safekeeper_node_id"] = number
         self.hostvars["ps1"]["pageserver_node_id"] = 1
@@ -46,6 +46,7 @@ class Inventory:
             self.hostvars[host] = {"ansible_host": f"10.0.0.{number}", "neon_tenants": self.tenants, "mesh_network": ""}
         for variables in self.hostvars.values():
             variables |= {"neon_zone": "db.example.org", "control_plane_password_key": "0" * 64}
+            variables["firewall_client_networks"] = ["198.51.100.0/24"]
 
     def on_one_machine(self) -> None:
         for number, host in enumerate(self.groups["all"]):

@@ -1,5 +1,6 @@
 """The collection, installed in an empty directory: its modules' documentation, and init.yml."""
 
+import base64
 import json
 import os
 import re
@@ -66,6 +67,9 @@ def test_every_module_has_valid_examples_and_return_values(shell, load):
 @pytest.mark.long
 def test_init_writes_the_shipped_example_once(shell, tmp_path):
     init = "ansible-playbook neon_services.cluster.init --vault-password-file $PASSWORD"
+    said = shell(init, tmp_path, status=2, **KEYS)
+    assert "client_networks is missing" in said and "production is ''" in said and not list(tmp_path.iterdir())
+    init += " -e client_networks=198.51.100.0/24 -e production=false"
     shell(init, tmp_path, **KEYS)
     assert (tmp_path / "inventory/hosts.yml").read_text() == (ROOT / "inventory/three-servers/hosts.yml").read_text()
     files = {path: path.read_text() for path in tmp_path.rglob("*") if path.is_file()}
@@ -81,10 +85,10 @@ def test_init_writes_the_shipped_example_once(shell, tmp_path):
 @pytest.mark.long
 def test_init_names_every_bad_answer_and_writes_nothing(shell, tmp_path):
     answers = "-e servers=a,A,b:22,999.1.1.1 -e zone=../DB -e s3_endpoint=s3.example.org -e s3_bucket=s3://b -e s3_region="
-    answers += " -e production=maybe -e floating_address=here -e backups=there"
+    answers += " -e production=maybe -e floating_address=here -e backups=there -e client_networks=office"
     said = shell(f"ansible-playbook neon_services.cluster.init {answers}", tmp_path, status=2)
     named = ("'b:22' is not", "'999.1.1.1' is not", "zone is", "endpoint is", "bucket is", "s3_region is")
-    named += ("production is", "proxy_floating_address is", "backups is", "only a production inventory")
+    named += ("production is", "proxy_floating_address is", "backups is", "only a production inventory", "client_networks has")
     for fault in ("name at least three different", *named, "keys are missing", "needs a password"):
         assert fault in said
     assert "placeholder" in shell("ansible-playbook neon_services.cluster.init -e servers=a,b,c", tmp_path, status=2)
@@ -94,18 +98,19 @@ def test_init_names_every_bad_answer_and_writes_nothing(shell, tmp_path):
 INIT = "ansible-playbook neon_services.cluster.init -i localhost, --vault-password-file $PASSWORD"
 FIRST_PROMPTS = dict.fromkeys(
     ("DNS names", "ssh user", "DNS domain", "S3 service", "region", r"The bucket \[", "access key", "secret key"), ""
-)
+) | {"clients connect": "198.51.100.0/24"}
 SCRIPTED = (
     "-e servers=db-1.example.org,db-2.example.org,db-3.example.org -e ssh_user=root -e zone=db.example.org -e s3_endpoint="
     " -e s3_region=eu-central-1 -e s3_bucket=my-neon-bucket -e s3_access_key= -e s3_secret_key="
+    " -e client_networks=198.51.100.0/24"
 )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("options", "answers"), [(SCRIPTED, {}), ("", FIRST_PROMPTS), ("", FIRST_PROMPTS | {"production": ""})]
+    ("options", "answers"), [(f"{SCRIPTED} -e production=false", {}), ("", FIRST_PROMPTS | {"production": "no"})]
 )
-def test_calls_for_release_0_4_get_its_inventory_on_a_terminal(shell, tmp_path, options, answers):
+def test_init_writes_the_shipped_example_on_a_terminal(shell, tmp_path, options, answers):
     said = shell(f"{INIT} {options}", tmp_path, answers=answers, **KEYS)
     assert "WARNING" not in said and ("Is this for production" in said) == (not options)
     assert (tmp_path / "inventory/hosts.yml").read_text() == (ROOT / "inventory/three-servers/hosts.yml").read_text()
@@ -128,7 +133,7 @@ def test_init_writes_a_production_inventory(shell, tmp_path, options, answers):
     site = "ansible-playbook neon_services.cluster.site -i inventory --vault-password-file $PASSWORD --list-hosts 2>&1"
     assert "WARNING" not in shell(site, tmp_path)
     asked = (
-        "[groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars) + groups | neon_warnings(hostvars),"
+        "[groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars),"
         " groups.monitoring | length, neon_projects[0].branches[0].endpoint, proxy_floating_address,"
         " backup_target, backup_s3_secret_key | b64encode]"
     )
@@ -137,6 +142,23 @@ def test_init_writes_a_production_inventory(shell, tmp_path, options, answers):
     )
     endpoint, key = {"keep_sessions": True, "standby": True, "suspend_after_s": -1}, encoded(KEYS["AWS_SECRET_ACCESS_KEY"])
     assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [[], 3, endpoint, "192.0.2.10", "s3://copies/neon", key]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("backups", ["", "-e backups=/var/backups/neon"])
+def test_production_needs_backups_outside_the_servers(shell, tmp_path, backups):
+    assert "survives the servers" in shell(f"{INIT} {SCRIPTED} -e production=true {backups}", tmp_path, status=2, **KEYS)
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.long
+def test_the_vaults_key_opens_the_backups_of_every_project(shell, production, tmp_path):
+    asked = "[backup_branches, backup_age_recipients, vault_backup_age_secret_key] | to_json | b64encode"
+    debug = f"ansible db-1.example.org -i {production}/inventory --vault-password-file $PASSWORD"
+    debug += f" -m debug -a 'msg={{{{ {asked} }}}}'"
+    branches, (recipient,), key = json.loads(base64.b64decode(json.loads(shell(debug, ROOT).partition("=>")[2])["msg"]))
+    (tmp_path / "key").write_text(key)
+    assert (branches, shell(f"echo rows | age -r {recipient} | age -d -i key", tmp_path)) == (["*"], "rows\n")
 
 
 #: Commands for a clone, with an inventory that init.yml has not written.
@@ -151,7 +173,7 @@ TYPED = {"Vault password": "the vault's password"}
 def production(shell, tmp_path_factory):
     """The directory of an operator who has run the README's command."""
     directory = tmp_path_factory.mktemp("production")
-    answers = TYPED | FIRST_PROMPTS | {"production": "yes", "IPv4 address": "", "backups go": ""}
+    answers = TYPED | FIRST_PROMPTS | {"production": "yes", "IPv4 address": "", "backups go": "s3://copies", "DNS provider": ""}
     shell(documented("ansible-playbook neon_services.cluster.init"), directory, answers=answers, **KEYS)
     return directory
 
@@ -197,11 +219,11 @@ def test_init_offers_acme_and_keeps_the_credentials_in_the_vault(shell, tmp_path
     credentials = {"HTTPREQ_USERNAME": "operator", "HTTPREQ_PASSWORD": 'a "token" {{ with braces'}
     email, names = "ops@example.org", ",".join(credentials)
     if prompted:
-        answers = FIRST_PROMPTS | {"production": "yes", "IPv4 address": "", "backups go": ""}
+        answers = FIRST_PROMPTS | {"production": "yes", "IPv4 address": "", "backups go": "s3://copies"}
         answers |= {"DNS provider": "httpreq", "ACME account": email, "separated by commas": names}
         said = shell(INIT, tmp_path, answers=answers, **KEYS, **credentials)
     else:
-        options = f"-e acme_provider=httpreq -e acme_email={email} -e acme_variables={names}"
+        options = f"-e production=false -e acme_provider=httpreq -e acme_email={email} -e acme_variables={names}"
         said = shell(f"{INIT} {SCRIPTED} {options}", tmp_path, **KEYS, **credentials)
     assert "with braces" not in said + "".join(path.read_text() for path in tmp_path.rglob("*") if path.is_file())
     asked = (

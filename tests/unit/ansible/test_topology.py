@@ -32,6 +32,16 @@ def test_a_good_inventory_has_no_problems(problems: Any, inventory: Inventory) -
     assert problems(inventory.groups, inventory.hostvars) == []
 
 
+def test_an_inventory_must_say_which_clients_it_admits(problems, controlled):
+    for variables in controlled.hostvars.values():
+        variables.pop("firewall_client_networks", None)
+    (problem,) = problems(controlled.groups, controlled.hostvars)
+    assert problem.startswith("firewall_client_networks is not set")
+    for variables in controlled.hostvars.values():
+        variables["firewall_enabled"] = "no"
+    assert problems(controlled.groups, controlled.hostvars) == []
+
+
 def test_services_with_their_addresses(topology: ModuleType, inventory: Inventory) -> None:
     inventory.hostvars["sk2"] |= {"neon_address": "192.0.2.7", "safekeeper_pg_port": 6454}
     found = topology.topology(inventory.groups, inventory.hostvars)
@@ -229,6 +239,7 @@ def test_three_servers_that_each_run_everything(topology: ModuleType, problems: 
         ("all", "storage_broker", "safekeepers", "pageservers", "computes", "control_plane", "proxies"), hosts
     )
     shared = {"mesh_network": mesh_network, "neon_zone": "db.example.org", "control_plane_password_key": "0" * 64}
+    shared["firewall_client_networks"] = ["198.51.100.0/24"]
     hostvars = {
         host: shared | {"ansible_host": f"192.0.2.{number}", "safekeeper_node_id": number, "pageserver_node_id": number}
         for number, host in enumerate(hosts, 1)

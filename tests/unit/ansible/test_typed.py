@@ -98,20 +98,18 @@ def test_the_firewall_gets_the_addresses_of_names(load, problems, inventory):
         addresses(peers, {"localhost": ["0.0.0.0/0 } accept"]})
 
 
-def test_only_a_running_cluster_goes_on_without_a_mesh_and_tokens(load, problems, inventory):
+def test_no_cluster_goes_on_without_a_mesh_or_tokens_unless_its_inventory_says_so(problems, inventory):
     def subjects(messages):
         return [message.split()[0] for message in messages]
 
-    warnings, cluster = load("filter_plugins/neon_inventory.py").warnings, (inventory.groups, inventory.hostvars)
-    assert warnings(*cluster) == []
+    cluster = inventory.groups, inventory.hostvars
     for variables in inventory.hostvars.values():
         del variables["mesh_network"], variables["cluster_token_secret"]
-    both = ["mesh_network", "cluster_token_secret"]
-    assert subjects(problems(*cluster, runs=False, without_tokens=True)) == subjects(warnings(*cluster)) == both
-    assert problems(*cluster, runs=True, without_tokens=True) == []
-    assert subjects(problems(*cluster, runs=True, without_tokens=False)) == ["cluster_token_secret"]
-    inventory.hostvars["sk1"]["cluster_tokens"] = "true"
-    assert subjects(problems(*cluster, runs=True, without_tokens=True)) == ["cluster_token_secret"]
+    assert subjects(problems(*cluster, runs_without_tokens=True)) == ["mesh_network", "cluster_token_secret"]
+    for variables in inventory.hostvars.values():
+        variables |= {"mesh_network": "", "cluster_tokens": "false"}
+    assert problems(*cluster, runs_without_tokens=True) == []
+    assert subjects(problems(*cluster)) == ["cluster_token_secret"]
 
 
 def test_a_first_secret_replaces_the_keys_that_stood_in(load):
