@@ -1,11 +1,9 @@
 """Each change that the console offers has its effect."""
 
-import time
 
 import pytest
 from playwright.sync_api import expect
 
-from neon_services.control_plane.api.middleware import format_time
 from tests.support.console_support import LOCAL_TIME, Project
 from tests.support.local_support import execute
 from tests.waiting import wait_until
@@ -67,8 +65,6 @@ def test_a_branch_is_renamed_protected_reset_and_deleted(tab, project):
 def test_after_restores_the_tree_follows_the_data(tab, site):
     project = Project(site, "undone")
     child, (((moment,),)) = project.add_branch("child"), project.sql("SELECT to_json(now())")
-    created = project.branches()["child"]["created_at"]
-    wait_until(lambda: format_time(time.time()) > created, "the next second, since the API's times are whole ones")
     restore = f"/branches/{project.main}/restore"
     project.api("POST", restore, {"source_branch_id": project.main, "source_timestamp": moment, "preserve_under_name": "first"})
     first = project.branches()["first"]["id"]
@@ -81,9 +77,8 @@ def test_after_restores_the_tree_follows_the_data(tab, site):
     tab.open(project.path)
     assert tab.page.locator(".tree a").evaluate_all("all => all.map(a => a.style.getPropertyValue('--depth'))") == [*"0111"]
     tab.open(f"{project.path}/branch?branch={child}")
-    expect(tab.main).to_contain_text("is the state that a restore or reset replaced")
     tab.click("Reset")
-    expect(tab.dialog.get_by_label("Copy the current data of")).to_have_value("")
+    expect(tab.dialog.get_by_label("Copy the current data of")).to_have_value(project.main)
 
 
 def test_a_dropped_database_is_found_and_branched(tab, site):

@@ -4,7 +4,6 @@ from tests.differential import contents
 from tests.differential.branch import Branch
 from tests.differential.difference import Both, on_endpoint
 from tests.differential.endpoint import Endpoint, Project
-from tests.differential.sessions import ROLE
 from tests.support.masking_support import KEEP_THE_REST
 
 
@@ -13,7 +12,6 @@ def compare_copy(project: Project, branch: Branch) -> int:
     body = {"branch_create": {"branch": {"parent_id": branch.endpoint.branch_id}}, "masking_rules": [KEEP_THE_REST]}
     branch_id = on_endpoint("copy", lambda: project.call("POST", "/branch_anonymized", body))["branch"]["id"]
     copy = Endpoint(project, branch_id)
-    copy.own_password = project.call("GET", f"/branches/{branch_id}/roles/{ROLE}/reveal_password")["password"]
     try:
         compared = compare_logged(branch, copy, "copy")
     finally:

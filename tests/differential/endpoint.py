@@ -38,7 +38,7 @@ class Project:
         self.main = Endpoint(self, branch["id"])
         self.main.configure(settings)
         role = {"name": ROLE, "superuser": True}
-        self.password: str = self.call("POST", f"/branches/{branch['id']}/roles", {"role": role})["role"]["password"]
+        self.call("POST", f"/branches/{branch['id']}/roles", {"role": role})
 
     def call(self, method: str, path: str, body: Any = None) -> Any:
         """A request below the project's path; returns when the operations that it began have finished."""
@@ -124,7 +124,11 @@ class Endpoint(Server):
 
     def conninfo(self, database: str) -> str:
         address = f"host={self._endpoint['host']} hostaddr={services.HOST} port={self._project.whole.control.proxy_port}"
-        return f"{address} sslmode=require user={ROLE} password={self.own_password or self._project.password} dbname={database}"
+        if not self.own_password:
+            self.own_password = self._project.call("GET", f"/branches/{self.branch_id}/roles/{ROLE}/reveal_password")[
+                "password"
+            ]
+        return f"{address} sslmode=require user={ROLE} password={self.own_password} dbname={database}"
 
     @property
     def branch_host(self) -> str:

@@ -189,11 +189,6 @@ export default function branchPage(context) {
       warning(
         `${count(branch.lost_objects, "stored object")} of this branch could not be found or repaired. Reads may fail: tell the operator.`,
       ),
-    parent?.created_at > branch.created_at &&
-      h(
-        "p.muted",
-        `Its parent, ${parent.name}, is the state that a restore or reset replaced. A reset from the parent copies that old data.`,
-      ),
     branch.refresh_error && warning(`The last refresh failed, so the data is older: ${branch.refresh_error}`),
     quotaWarning(context.project),
     branch.logical_size >= (context.project.branch_logical_size_limit_bytes || Infinity) &&
