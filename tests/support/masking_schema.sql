@@ -88,7 +88,7 @@ insert into "odd
 create view grouped as select id, email from users group by id;
 create materialized view names as select checked(email) as email from grouped;
 create materialized view counted as select count(*) from names;
-create server remote foreign data wrapper postgres_fdw;
+create server remote foreign data wrapper postgres_fdw options (host 'billing.example.org');
 create user mapping for current_user server remote options (password 'MARKER');
 create foreign table far (a text) server remote;
 create materialized view near as select * from far where false;

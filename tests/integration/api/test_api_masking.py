@@ -94,7 +94,8 @@ def either(request):
 
 
 def test_the_schema_is_the_parents(project, either):
-    assert schema_dump(project, either) == schema_dump(project)
+    disconnected = [line.replace("billing.example.org", "disconnected-on-this-branch.invalid") for line in schema_dump(project)]
+    assert schema_dump(project, either) == disconnected
     owners = "select extname, extowner::regrole::text from pg_extension order by 1"
     assert project.sql(owners, branch=either) == project.sql(owners)
 

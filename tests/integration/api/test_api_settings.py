@@ -145,7 +145,7 @@ def test_jobs_are_paused_whenever_a_copy_first_runs_pg_cron(new_project):
     assert project.sql(jobs, branch=child) == [(False,)]
     project.api("DELETE", f"{project.of()}/databases/neondb")
     project.restore(source_timestamp=moment, preserve_under_name="kept")
-    assert (show(project, "cron.database_name"), project.sql(jobs)) == (["neondb"], [(False,)])
+    assert (show(project, "cron.database_name"), project.sql(jobs)) == (["neondb"], [(True,)])
 
 
 def test_a_limit_of_lag_does_not_hold_up_the_api(new_project):

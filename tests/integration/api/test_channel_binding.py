@@ -26,7 +26,7 @@ def project(new_project, request):
 
 @contextmanager
 def impostor(project, directory):
-    """A server with a certificate of its own, which relays one login to the proxy and names that certificate. Yields its port."""
+    """The port of a server with its own certificate, which relays one login to the proxy and names that certificate."""
     key, certificate, real = directory / "key", directory / "certificate", conninfo_to_dict(project.uri())
     make = [
         "openssl",

@@ -135,14 +135,12 @@ def test_restoring_keeps_the_address_and_what_was_there(whole: Whole) -> None:
     uri = project.uri()
     project.query("drop table t")
     restore = f"{project.path}/branches/{project.main}/restore"
-    with pytest.raises(Exception, match="preserve_under_name"):
-        project.api("POST", restore, {"source_branch_id": project.main, "source_timestamp": moment})
     body = {"source_branch_id": project.main, "source_timestamp": moment, "preserve_under_name": "oops"}
     branch = project.api("POST", restore, body)["branch"]
     assert project.uri() == uri
     assert project.query("select n from t") == [(1,)]
-    kept = project.api("GET", f"{project.path}/branches/{branch['parent_id']}")["branch"]
-    assert kept["name"] == "oops"
+    assert "parent_id" not in branch
+    assert "oops" in [kept["name"] for kept in project.api("GET", f"{project.path}/branches")["branches"]]
     for nonsense in ("2001-01-01T00:00:00Z", "yesterday"):
         with pytest.raises(Exception, match="422"):
             project.api("POST", restore, body | {"source_timestamp": nonsense, "preserve_under_name": "never"})

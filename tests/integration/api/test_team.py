@@ -103,7 +103,7 @@ def test_an_owners_detours_open_nothing(new_project):
 
 
 def test_a_key_for_a_branch_works_there_through_restores(new_project):
-    project = new_project()
+    project = new_project(settings={"share_passwords_with_branches": True})
     branch = project.make_branch("agent")
     agent, reveal = Key(project, branch_id=branch), f"{project.path}/connection_uri?database_name=neondb&role_name={OWNER}"
     assert "reset the password" in agent.refused("GET", reveal)[1]
