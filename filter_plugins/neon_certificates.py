@@ -46,9 +46,7 @@ def _problem(certificate: str, key: str, name: str | None) -> str | None:
     if found[0].public_key() != found[1].public_key():
         return f"the key {key} does not belong to the certificate {certificate}"
     if not found[0].not_valid_before_utc <= datetime.now(UTC) <= found[0].not_valid_after_utc:
-        return (
-            f"{certificate} is valid from {found[0].not_valid_before_utc:%F} to {found[0].not_valid_after_utc:%F}, and not now"
-        )
+        return f"{certificate} is valid from {found[0].not_valid_before_utc:%F} to {found[0].not_valid_after_utc:%F}, and not now"
     if name and name.lower() not in map(str.lower, _named(found[0])):
         return f"{certificate} is for {', '.join(_named(found[0])) or 'no name'}, and not for {name}"
     return None

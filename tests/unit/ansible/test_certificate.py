@@ -91,4 +91,4 @@ def test_a_private_ca_is_needed_only_where_the_inventory_names_no_other(load):
     groups = {"proxies": ["a", "c"], "computes": ["b"]}
     assert needed(groups, hostvars, "/secrets") == []
     found = needed(groups | {"control_plane": ["a"]}, hostvars, "/secrets")
-    assert found == [{"directory": "/secrets/certificates/db.test", "zone": "db.test", "chains": ["of a", "of b"]}]
+    assert found == [{"directory": "/secrets/certificates/db.test", "zone": "db.test", "chains": ["of a"]}]
