@@ -57,6 +57,7 @@ def source(cluster: Cluster, name: str, changes: dict[str, Any], accept: dict[st
 def verify(cluster: Cluster, name: str, wish: dict[str, Any]) -> Result:
     """The comparison goes on in the cluster if this command is interrupted."""
     path, progress, shown_at = _path(cluster, name), Progress(), time.monotonic()
+    _await_copy(cluster, path, progress)
     status = cluster.control("POST", f"{path}/verify", wish, timeout_s=300)["follow"]
     while (found := status.get("comparison", {})).get("state") == "running" and status["state"] != "stopped":
         if time.monotonic() > shown_at + _SHOWN_EVERY_S:
@@ -66,6 +67,8 @@ def verify(cluster: Cluster, name: str, wish: dict[str, Any]) -> Result:
             shown_at = time.monotonic()
         time.sleep(_POLL_S)
         status = cluster.control("GET", path)["follow"]
+    if status["state"] == "copying":
+        return verify(cluster, name, wish | {"recopy": False})
     if found.get("state") == "passed":
         return Result(message="Every table has the source's rows.")
     if found.get("state") == "different":
@@ -74,9 +77,18 @@ def verify(cluster: Cluster, name: str, wish: dict[str, Any]) -> Result:
     raise NeonError(f"the comparison has not finished: {printable(reason)}")
 
 
+def _await_copy(cluster: Cluster, path: str, progress: Progress) -> None:
+    """Wait while a fresh copy of a logical source is being made."""
+    shown = ""
+    while (status := cluster.control("GET", path)["follow"])["state"] == "copying" and "copied_at" in status:
+        if status["message"] != shown:
+            progress.step(f"waiting: {printable(shown := status['message'])}")
+        time.sleep(_POLL_S)
+
+
 def _differences(name: str, comparison: dict[str, Any]) -> list[str]:
     tables = ", ".join(comparison.get("different", ()))
-    fix = f"`neon-admin verify-source {name} --recopy` copies them again"
+    fix = f"`neon-admin verify-source {name} --recopy` makes a fresh copy"
     return [f"the rows of {tables} differ from the source's: {fix}"] if tables else []
 
 
@@ -89,6 +101,8 @@ def _row(name: str, status: dict[str, Any]) -> dict[str, Any]:
 def cut_over(cluster: Cluster, name: str, timeout_s: int, *, force: bool, check_only: bool) -> Result:
     path, progress = f"{_path(cluster, name)}/cutover", Progress()
     check = partial(cluster.control, "POST", path, {"dry_run": True, "force": force}, timeout_s=300)
+    if not force:
+        _await_copy(cluster, _path(cluster, name), progress)
     warnings, status = check()["warnings"], cluster.control("GET", _path(cluster, name))["follow"]
     if not force and "comparison" in status and status["comparison"]["state"] != "passed":
         progress.step("comparing the rows first; the source can stay writable meanwhile")

@@ -203,7 +203,7 @@ def make_parser() -> argparse.ArgumentParser:
     sub.add_argument("--include-provider", action="store_true", help="do not leave out what belongs to a known managed service")
     sub = command("verify-source", "compare the rows of every table with those of a logical source", _verify_source, "tenant")
     sub.add_argument("--max-rate", type=_number, default=0, metavar="MIB", help="MiB a second that each side reads")
-    sub.add_argument("--recopy", action="store_true", help="first copy the tables again that have failed the last comparison")
+    sub.add_argument("--recopy", action="store_true", help="first make a fresh copy if tables have failed the last comparison")
     sub = command("source", "show how a project follows its source, or change the source's address or login", _source, "tenant")
     _add_source_options(sub, is_new=False)
     sub.add_argument("--retry", action="store_true", help="try again after following has stopped")

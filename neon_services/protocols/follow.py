@@ -29,7 +29,7 @@ RELATION_FILE = re.compile(r"(global|base/[0-9]+)/[0-9][^/]*")
 #: Superusers whose names need no escapes in pg_hba.conf or in a script.
 PLAIN_ROLE = "[A-Za-z0-9_][A-Za-z0-9_.@-]*"
 SUBSCRIPTION = "neon_follow"  #: of a logical follower
-SCRATCH_DATABASE = "neon_follow_scratch"  #: in which it tries a restore, for some seconds
+SCRATCH_DATABASE = "neon_follow_scratch"  #: the name that a database has while it replaces another
 #: Settings that the data need, or that change what queries return. So do those of extensions and applications.
 SOURCE_SETTINGS = [
     *("max_prepared_transactions", "max_locks_per_transaction", "track_commit_timestamp"),
@@ -148,7 +148,7 @@ class Verify(Struct, frozen=True, forbid_unknown_fields=True):
 
     max_rate_mb: Annotated[int, Meta(ge=0, le=1024), about("MiB a second that each side reads. 0 is no limit.")] = 0
     only_new: Annotated[bool, about("Skip the tables whose last comparison still holds.")] = False
-    recopy: Annotated[bool, about("First copy the tables again that have failed the last one. Implies only_new.")] = False
+    recopy: Annotated[bool, about("If tables have failed the last one, make a fresh copy instead. Implies only_new.")] = False
 
 
 class Comparison(Struct):
@@ -191,6 +191,8 @@ class Order(Struct, frozen=True):
     attempt: int = 0  #: another one makes a follower that has stopped begin again
     is_copied: bool = False  #: the control plane knows that the first copy is complete; for an inspection: only check the login
     exclusions: Exclusions = Exclusions()
+    timeline: str = ""  #: on which a logical follower subscribes
+    former_roles: dict[str, str] | None = None  #: for a fresh copy: ``Report.roles`` of the outdated one
     collations: list[Collation] = []  #: for the task collate, which compares their versions and needs no source
 
 
@@ -239,6 +241,10 @@ class Report(Struct, omit_defaults=True):
     settings: dict[_Word, str] | None = None  #: the source's, when it last answered
     logins: Logins | None = None  #: likewise, of a physical source
     survey: Survey | None = None
+    timeline: _Word = ""  #: of a logical follower's order, to which the rest belongs
+    verified_lsn: _Amount = 0  #: up to there, that timeline has only states that the source had
+    outdated: _Text = ""  #: why it needs a fresh copy
+    roles: dict[_Word, _Word] = {}  #: the source's that are here, by their OID there; only around a copy
 
 
 def encode_piece(path: str, content: bytes) -> bytes:

@@ -104,10 +104,12 @@ async def read_logins(session: Session) -> Logins:
     roles = await rows(session, _ROLES)
     may_read = all(await column(session, MAY_READ, "pg_hba_file_rules", "pg_hba_file_rules()"))
     lines = await rows(session, _RULES) if may_read else []
-    if not may_read or any(has_error for *_, has_error in lines):  # the server ignores a file with an error
+    if not may_read or any(kind is None for kind, *_ in lines):  # the server ignores a file with a line that it cannot parse
         return Logins([], [name for name, *_ in roles], [name for name, is_special, *_ in roles if not is_special], False)
     rules = []
-    for kind, databases, users, address, netmask, method, options, _ in lines:
+    for kind, databases, users, address, netmask, method, options, never_matches in lines:
+        if never_matches:  # such as hostssl without TLS
+            continue
         admits = method in _BY_PASSWORD and not any(option.startswith("clientcert=") for option in options)
         rules.append(Rule(kind, databases, users, _networks(address, netmask, admits=admits), admits))
     clients = _without(_EVERYWHERE, _LOOPBACK)

@@ -4,23 +4,36 @@ import json
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.clients import INSTALLED
 from tests.support.control_plane_support import running_whole
 from tests.support.follow_support import Follows, Refusal, Sources
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 
-#: It stands for the user, who knows the migrations' DDL.
-RECORDER = """
+#: What a migration tool sees of the schema, and the table in which it keeps the version.
+STATE = """
+select md5((select string_agg(concat_ws(' ', attrelid::regclass, attname, format_type(atttypid, atttypmod), attnotnull), ','
+    order by attrelid::regclass::text collate "C", attname) from pg_attribute join pg_class c on c.oid = attrelid
+    where relnamespace = 'public'::regnamespace and relkind = 'r' and attnum > 0 and not attisdropped)),
+    (select count(*) from public.django_migrations)"""
+#: It records the source's state at the end of each transaction that has DDL or changes the version.
+RECORDER = f"""
 create schema recorder;
-create table recorder.ddl (at timestamptz primary key, statement text);
-create function recorder.note() returns event_trigger language plpgsql security definer as $$begin
-    insert into recorder.ddl select statement_timestamp(), current_query() where session_user = 'app' on conflict do nothing;
-end$$;
-create event trigger recorder on ddl_command_end execute function recorder.note()"""
+create table recorder.states (xid xid8 primary key, schema text, version bigint);
+create function recorder.note() returns void language sql security definer set search_path = public as $$
+    insert into recorder.states select pg_current_xact_id(), * from ({STATE}) state
+    on conflict (xid) do update set schema = excluded.schema, version = excluded.version$$;
+create function recorder.after_ddl() returns event_trigger language plpgsql security definer
+    as 'begin perform recorder.note(); end';
+create function recorder.after_rows() returns trigger language plpgsql security definer
+    as 'begin perform recorder.note(); return null; end';
+create trigger recorder after insert on django_migrations execute function recorder.after_rows();
+create event trigger recorder on ddl_command_end execute function recorder.after_ddl()"""
 WITHOUT_KEY = """
 select format('alter table %s replica identity full', oid::regclass) from pg_class c where oid >= 16384 and relkind = 'r'
 and relreplident = 'd' and not exists (select from pg_index where indrelid = c.oid and indisprimary)"""
@@ -70,37 +83,58 @@ def add_replica_identities(source):
     source.sql("set session authorization app", *(statement for (statement,) in source.sql(WITHOUT_KEY)))
 
 
+def begin(source, application, directory):
+    """The application's steps, of which the first has run."""
+    source.sql("alter role app login")
+    login = {"PGHOST": str(source.sockets), "PGPORT": str(source.port), "PGUSER": "app", "DO_NOT_TRACK": "1"}
+    environment = os.environ | login | {"PYTHONPATH": str(INSTALLED / application.__name__)}
+
+    def run(*arguments):
+        done = subprocess.run([sys.executable, *arguments], cwd=directory, env=environment, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr[-3000:]
+
+    next(steps := application(run, directory))
+    return steps
+
+
 @pytest.mark.parametrize("application", [wagtail, synapse, mlflow])
 def test_it_equals_the_source_after_the_cutover(whole, tmp_path, application):
     with Sources(whole.base) as sources:
-        source = sources.managed()
-        source.sql("alter role app login", RECORDER)
-        login = {"PGHOST": str(source.sockets), "PGPORT": str(source.port), "PGUSER": "app", "DO_NOT_TRACK": "1"}
-        environment = os.environ | login | {"PYTHONPATH": str(INSTALLED / application.__name__)}
-
-        def run(*arguments):
-            done = subprocess.run([sys.executable, *arguments], cwd=tmp_path, env=environment, capture_output=True, text=True)
-            assert done.returncode == 0, done.stderr[-3000:]
-
-        next(steps := application(run, tmp_path))
-        wish = {"method": "logical", "exclude": {"schemas": ["recorder"]}}
+        steps = begin(source := sources.managed(), application, tmp_path)
         if source.sql(WITHOUT_KEY):
             with pytest.raises(Refusal, match=r"public\.\w+.* have no replica identity"):
-                Follows.begin(whole, source, **wish)
+                Follows.begin(whole, source, method="logical")
             add_replica_identities(source)
-        source.sql("truncate recorder.ddl")
-        logical, physical = Follows.begin(whole, source, **wish).wait_for(timeout=300), Follows.begin(whole, source)
+        logical = Follows.begin(whole, source, method="logical").wait_for(timeout=300)
+        physical = Follows.begin(whole, source, accept={"allow_login": ["postgres", "app"]})
         next(steps, None)
         add_replica_identities(source)
-        assert "the source's schema has changed: " in logical.drift()
-        ddl = [statement for (statement,) in source.sql("select statement from recorder.ddl order by at")]
-        source.sql("drop schema recorder cascade")
-        logical.become_superuser()
-        logical.repeat(ddl)
-        print(len(ddl), "statements of DDL;", logical.settle())
+        logical.settle(timeout=600).become_superuser()
         physical.wait_for().assert_equals(source)
         physical.purge()
+        assert logical.compare()["state"] == "passed"
         source.fence()
         logical.cut_over()
         print(logical.assert_equals_restored(source).count("CREATE TABLE "), "tables")
         logical.purge()
+
+
+def test_each_branch_during_a_deploy_has_a_state_that_the_source_had(whole, tmp_path):
+    with Sources(whole.base) as sources, ThreadPoolExecutor() as threads:
+        steps = begin(source := sources.managed(), wagtail, tmp_path)
+        source.sql(RECORDER, "select recorder.note()")
+        project = Follows.begin(whole, source, method="logical", exclude={"schemas": ["recorder"]}).wait_for(timeout=300)
+        deploy, seen = threads.submit(next, steps, None), []
+
+        def branch_has_the_last_state():
+            is_over = deploy.done()
+            with project.short_branch() as branch:
+                seen.extend(project.sql(STATE, branch=branch))
+            return is_over and [seen[-1]] == source.sql(STATE)
+
+        wait_until(branch_has_the_last_state, "the follower to take the new schema", 900)
+        deploy.result()
+        had = set(source.sql("select schema, version from recorder.states"))
+        print(len(seen), "branches with the versions", sorted({version for _, version in seen}), "of", len(had), "states")
+        assert set(seen) <= had and len(set(seen)) > 1
+        project.purge()

@@ -1,7 +1,6 @@
 """Random writes and migrations on a stock server that is followed logically.
 
-The user repeats the DDL late, leaves out pairs that undo each other, and takes the follower's advice. Invariants: the follower
-then agrees to a cutover, and whenever it agrees, a dump equals the source's.
+Invariants: the follower catches up with no operator, and whenever it agrees to a cutover, a dump equals the source's.
 """
 
 import urllib.error
@@ -23,7 +22,6 @@ _START = (
 
 
 def _migration(random, table):
-    """Statements, each with whether the user repeats it."""
     number, column = random.randint(0, 9), f"c{random.randint(1, 3)}"
     alter, other = f"alter table {table}", random.choice([name for name in _TABLES if name != table])
     plain = (
@@ -46,16 +44,15 @@ def _migration(random, table):
     )
     write, fill = statements.change_rows(random, table), f"update {table} set {{}} = id"
     compound = (
-        [(f"{alter} add {column} int", True), (fill.format(column), False), (f"{alter} alter {column} set not null", True)],
-        [(f"{alter} add brief int", False), (fill.format("brief"), False), (f"{alter} drop brief", False)],
-        [(f"{alter} rename n to away", False), (fill.format("away"), False), (f"{alter} rename away to n", False)],
-        [(f"{alter} alter body type text using body || '{number}'", True), (write, False)],
+        [f"{alter} add {column} int", fill.format(column), f"{alter} alter {column} set not null"],
+        [f"{alter} add brief int", fill.format("brief"), f"{alter} drop brief"],
+        [f"{alter} rename n to away", fill.format("away"), f"{alter} rename away to n"],
+        [f"{alter} alter body type text using body || '{number}'", write],
     )
     usual = statements.alter_table(random, table)
     usual += f"; alter table {table}_copy replica identity full" if "_copy" in usual else ""
-    # Postgres refuses to make a published table unlogged.
-    usual = [] if "unlogged" in usual else [(usual, not usual.startswith("truncate"))]
-    return random.choices(([(random.choice(plain), True)], usual, random.choice(compound)), (5, 4, 1))[0]
+    usual = [] if "unlogged" in usual else [usual]  # Postgres refuses to make a published table unlogged
+    return random.choices(([random.choice(plain)], usual, random.choice(compound)), (5, 4, 1))[0]
 
 
 def _step(random):
@@ -63,15 +60,14 @@ def _step(random):
     if random.random() < 0.3:
         return _migration(random, table)
     choices = statements.change_rows(random, table), statements.next_value(random, "s1"), statements.maintain(random, table)
-    (statement,) = random.choices(choices, (8, 1, 1))
-    return [(statement, statement.startswith("create"))]
+    return random.choices(choices, (8, 1, 1))
 
 
 def _agrees(project):
     try:
         project.api("POST", f"{project.path}/cutover", {"dry_run": True})
     except urllib.error.HTTPError as error:
-        assert error.code == 422
+        assert error.code in (422, 423)
         return False
     return project.status()["comparison"]["state"] == "passed"
 
@@ -83,13 +79,13 @@ def _compare(project, source):
 
 def run(seed, steps):
     """What was done. The seed fixes the statements, but not the moments at which the follower looks."""
-    random, tally, due = Random(seed), Counter(), []
+    random, tally = Random(seed), Counter()
     with running_whole("logical") as whole, Sources(whole.base) as sources:
         source = sources.managed(*_START, *(statements.create_table(random, table) for table in _TABLES))
         project = Follows.begin(whole, source, method="logical").wait_for()
         project.become_superuser()
         for number in range(1, steps + 1):
-            for statement, is_repeated in _step(random):
+            for statement in _step(random):
                 try:
                     source.sql("set role app", f"set synchronous_commit = {random.choice(('on', 'off'))}", statement)
                 except psycopg.DatabaseError as error:
@@ -97,17 +93,12 @@ def run(seed, steps):
                     tally["failed statements"] += 1
                     break
                 say(statement[:160])
-                due += [statement] * is_repeated
-                tally["migrations" if is_repeated else "other statements"] += 1
+                tally["migrations" if statement.startswith(("alter", "create", "drop", "grant")) else "other statements"] += 1
             if random.random() < 0.08 and _agrees(project):
                 _compare(project, source)
-                tally["comparisons before the DDL was repeated"] += 1
+                tally["comparisons between two rounds"] += 1
             if number % _ROUND == 0 or number == steps:
-                project.repeat(due)
-                due.clear()
-                for advice in project.settle():
-                    say(f"-- {advice}")
-                    tally["recopies" if "--recopy" in advice else "retries"] += 1
+                assert project.settle().compare(only_new=True)["state"] == "passed", project.status()
                 _compare(project, source)
                 say(f"-- equal after {number} steps")
         source.fence()

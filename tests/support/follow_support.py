@@ -21,7 +21,7 @@ from tests.waiting import wait_until
 PASSWORD = "it's a \\ s€cret:"
 AMCHECK = ("pg_amcheck", "--install-missing", "--heapallindexed", "--no-strict-names", "--exclude-schema=pg_*temp_*")
 WRITABLE = "set default_transaction_read_only = off"
-_PORTABLE = ("--no-publications", "--no-subscriptions", "--no-unlogged-table-data", "--no-blobs", "--no-tablespaces")
+_PORTABLE = ("--no-publications", "--no-subscriptions", "--no-tablespaces")
 _NUMBERS = itertools.count()
 _HBA = "local all,replication all trust\nhostssl all,replication mover 127.0.0.1/32 scram-sha-256\n"
 
@@ -175,7 +175,7 @@ class Follows(ApiProject):
         wait_until(lambda: datetime.fromisoformat(source.clock()) > first, "the first time that can be branched")
 
     def password(self, role=OWNER, branch=None):
-        return PASSWORD if role == "postgres" else super().password(role, branch)
+        return PASSWORD if role == "postgres" and branch in (None, self.main) else super().password(role, branch)
 
     def sql(self, *statements, role=None, branch=None, database="shop"):
         return super().sql(*statements, role=role or self.role, branch=branch, database=database)
@@ -244,51 +244,42 @@ class Follows(ApiProject):
         except AssertionError as error:
             raise AssertionError(f"{error}: {self.obstacle}\n{self.logs()}") from None
 
-    def repeat(self, statements):
-        """The source's DDL on the logical follower, as the manual says."""
-        with psycopg.connect(self.conninfo(self.role, None, "shop"), autocommit=True) as session:
-            session.execute(f"{WRITABLE}; set role app")
-            for statement in statements:
-                try:
-                    session.execute(statement)
-                except psycopg.IntegrityError as error:
-                    session.execute(f'truncate "{error.diag.schema_name}"."{error.diag.table_name}" cascade')
-                    session.execute(statement)
-                session.commit()  # a script may have begun a transaction
+    def timeline(self):
+        return self.whole.branch_of(self.path, self.main)[1]
 
-    def settle(self):
-        """Take the follower's advice until it would agree to a cutover; what it has advised."""
-        advice = []
+    def settle(self, timeout=150):
+        """Wait until a logical follower has the source's schema and commits, which may take a fresh copy."""
 
-        def agrees():
+        def has_them():
             try:
-                self.api("POST", f"{self.path}/cutover", {"dry_run": True})
-                self.last = self.compare(only_new=True)
-                return self.last["state"] == "passed"
+                self.last = self.api("POST", f"{self.path}/cutover", {"dry_run": True})["warnings"]
             except urllib.error.HTTPError as error:
                 self.last = refusal_of(error)[1]
-            if "--recopy" in self.last:
-                advice.append(self.last)
-                self.compare(recopy=True)
-            elif "retry:" in self.last:
-                advice.append(self.last)
-                self.api("PATCH", f"{self.path}/follow", {})
-                wait_until(lambda: "retry:" not in self.status()["message"], "the retry")
-            return False
+                return False
+            return not any("follower" in warning or "have yet to be applied" in warning for warning in self.last)
 
         try:
-            wait_until(agrees, "the follower", 150, interval=1)
+            wait_until(has_them, "the follower", timeout, interval=0.5)
         except AssertionError as error:
             raise AssertionError(f"{error}: {self.last}\n{self.logs()}") from None
-        return advice
+        return self
+
+    @contextlib.contextmanager
+    def copied_again(self):
+        """The block must lead to a fresh copy, for which this waits."""
+        before = self.timeline()
+        yield
+        wait_until(lambda: self.timeline() != before, "the follower to notice")
+        self.settle()
 
     def assert_equals_restored(self, source, branch=None, database="shop"):
         """A logical follower against the source. A line may also be as stock Postgres respells it in a restore. Our dump."""
-        source.program("pg_dump", *_PORTABLE, "-f", script := source.pgdata.parent / "dump", database)
+        options = (*_PORTABLE, *["--no-unlogged-table-data"] * (branch is not None))
+        source.program("pg_dump", *options, "-f", script := source.pgdata.parent / "dump", database)
         source.sql("drop database if exists restored", "create database restored template template0", database="postgres")
         source.program("psql", "-Xq", "--set=ON_ERROR_STOP=1", "-f", script, "restored")
-        ours = self.program(source, "pg_dump", branch, *_PORTABLE, database=database)
-        dumps = ours, script.read_text(), source.program("pg_dump", *_PORTABLE, "restored").stdout
+        ours = self.program(source, "pg_dump", branch, *options, database=database)
+        dumps = ours, script.read_text(), source.program("pg_dump", *options, "restored").stdout
         here, there, restored = map(_by_object, dumps)
         expected = {name: (there if here.get(name) == there.get(name) else restored).get(name, []) for name in there | restored}
         for name in here.keys() & there.keys() & restored.keys():

@@ -15,7 +15,7 @@ from neon_services.control_plane.api.authorization import CALLER, default_branch
 from neon_services.control_plane.api.catalog import check_name, may_know
 from neon_services.control_plane.api.copies import Point, branch_off, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, EndpointWish, add_endpoint
-from neon_services.control_plane.api.follow.source_lag import catch_up, with_lag
+from neon_services.control_plane.api.follow.source_lag import catch_up, verified, with_lag
 from neon_services.control_plane.api.middleware import (
     STATE,
     format_time,
@@ -185,11 +185,11 @@ class BranchHandlers:
             raise Refused(422, "give an LSN or a time, not both")
         if lsn is not None and not _LSN.fullmatch(lsn):
             raise Refused(422, f"{lsn!r} is not an LSN such as 0/1A2B3C8")
+        why_behind = await catch_up(self._services, project_id, branch_id, waits=lsn is None)
         state = self._services.log.state
         project = state.project(project_id)
         branch = project.branch(branch_id)
         timeline, former = branch.timeline, former_timelines(project, branch)
-        why_behind = await catch_up(self._services, project_id, branch_id, waits=lsn is None)
         if moment is not None:
             timeline = _timeline_at(project, branch, read_time(moment, "the point in time", future=False))
         while True:
@@ -197,6 +197,7 @@ class BranchHandlers:
                 raise Refused(423, f"branch {branch_id} is still being created: try again")
             try:
                 point = Point(timeline, await self._services.timelines.point(state, project, timeline, lsn, moment))
+                point = await verified(self._services, project_id, point, is_exact=lsn is not None)
                 return await with_lag(self._services, project_id, point, moment, why_behind) if why_behind else point
             except BeforeBranchPoint:
                 timeline = project.timelines[timeline].ancestor

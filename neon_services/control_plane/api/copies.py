@@ -109,8 +109,9 @@ def branch_off(state: State, project: Project, source: Branch, point: Point) -> 
     if point.timeline != source.timeline and not (point.lsn and point.timeline in former_timelines(project, source)):
         raise Refused(423, f"branch {source.name} is being restored: try again")
     timeline_id = str(TimelineId.generate())
+    lsn = point.lsn or project.timelines[point.timeline].verified_lsn  # for a scheduled snapshot of a logical follower
     project.timelines[timeline_id] = Timeline(
-        safekeepers=choose_safekeepers(state), ancestor=point.timeline, ancestor_lsn=point.lsn, created_at=time.time()
+        safekeepers=choose_safekeepers(state), ancestor=point.timeline, ancestor_lsn=lsn, created_at=time.time()
     )
     project.timelines[timeline_id].pg_version = project.timelines[point.timeline].pg_version
     return timeline_id

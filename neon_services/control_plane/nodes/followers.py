@@ -94,9 +94,8 @@ class Followers:
             url = f"{state.compute_hosts[host].url}/v1/endpoint/{endpoint_id}"
             report = await self._post(host, url, body, Request(order, version, question, verify))
         except NodeError as error:
-            self.note(
-                project_id, replace(self.heard(project_id).report, state="waiting", message=f"no follower: {error.reason}")
-            )
+            last = self.heard(project_id).report
+            self.note(project_id, replace(last, state="waiting", message=f"no follower: {error.reason}"))
             raise
         self.note(project_id, report)
         return report
@@ -108,8 +107,14 @@ class Followers:
             return order
         order = replace(order, attempt=follow.attempt)
         if follow.is_logical:
+            copy, branch = follow.fresh_copy, project.branches.get(follow.subscriber)
             return replace(
-                order, task="subscribe", is_copied=bool(follow.copied_at), exclusions=follow.exclusions or Exclusions()
+                order,
+                task="subscribe",
+                is_copied=bool(follow.copied_at) and copy is None,
+                exclusions=follow.exclusions or Exclusions(),
+                timeline=branch.timeline if branch else "",
+                former_roles=None if copy is None else copy.roles,
             )
         if not project.timelines[follow.timeline].ready:
             return replace(order, task="copy", max_rate_mb=follow.max_rate_mb)
@@ -129,7 +134,7 @@ class Followers:
         self, state: State, project_id: str, follow: Follow, *, wakes: bool
     ) -> tuple[str, str, dict[str, Any]]:
         project = state.projects[project_id]
-        endpoint_id = project.primary_of(follow.branch)
+        endpoint_id = project.primary_of(follow.subscriber)
         if endpoint_id is None or project.endpoints[endpoint_id].disabled:
             raise NodeError("logical replication runs in the branch's endpoint: create or enable that", 422)
         if wakes:  # which also keeps it from being suspended
@@ -140,6 +145,11 @@ class Followers:
             endpoint_id,
             make_request(project, endpoint, make_spec(state, project_id, endpoint_id, None)),
         )
+
+    async def suspend(self, state: State, project: Project, branch_id: str) -> None:
+        """Stop the primary that has made a fresh copy. Raises NodeError."""
+        if (endpoint_id := project.primary_of(branch_id)) is not None:
+            await self._computes.suspend(state, endpoint_id, project.endpoints[endpoint_id], keep_cache=False)
 
     async def _post(self, host: str, url: str, body: dict[str, Any], request: Request) -> Report:
         body = body | {"request": msgspec.to_builtins(request)} | ({} if self.probes is None else self.probes.stamp(host))

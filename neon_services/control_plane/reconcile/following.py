@@ -20,7 +20,9 @@ from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.followers import Followers
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.nodes.verdicts import judge_follower
+from neon_services.control_plane.reconcile.fresh_copies import FreshCopyWork
 from neon_services.control_plane.reconcile.jobs import Jobs
+from neon_services.control_plane.state.fresh_copies import remove_copy_branch
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Follow, Project, State
 from neon_services.control_plane.state.placement import choose_compute_host, usable_compute_hosts
@@ -39,6 +41,7 @@ _RELEASE_PERIOD_S = 5.0
 _FAILOVER_S = 5.0
 _GRACE_S = 30.0  # for a restart of either side
 _LAG_MAX_S = 60.0
+_RECORD_PERIOD_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +55,8 @@ class Status:
 
     @property
     def is_problem(self) -> bool:
-        """A first copy may take any time."""
-        return self.state == "stopped" or self.lag_s > (_GRACE_S if self.message else _LAG_MAX_S)
+        """A copy may take any time."""
+        return self.state == "stopped" or (self.state != "copying" and self.lag_s > (_GRACE_S if self.message else _LAG_MAX_S))
 
 
 def status_of(followers: Followers, project_id: str, project: Project, follow: Follow) -> Status:
@@ -64,6 +67,11 @@ def status_of(followers: Followers, project_id: str, project: Project, follow: F
             return Status("stopped", f"{follow.stopped}. {left}".strip(". "), time.monotonic() - heard.current_at, Report())
         return Status("ended", left, 0, Report())
     report, is_current = heard.report, heard.report.state == "following" and not heard.report.message
+    if reason := follow.fresh_copy.reason if follow.fresh_copy else report.timeline == follow.timeline and report.outdated:
+        is_own = (branch := project.branches.get(follow.subscriber)) is not None and report.timeline == branch.timeline
+        trouble = f": {report.message}" if is_own and report.state in ("waiting", "stopped") else ""
+        message = f"a fresh copy is being made, because {reason}{trouble}"
+        return Status(report.state if trouble else "copying", message, time.monotonic() - heard.current_at, report)
     if not follow.copied_at and not report.message:
         return Status("starting" if report.state == "starting" else "copying", "", 0, report)
     return Status(report.state, report.message, report.lag_s if is_current else time.monotonic() - heard.current_at, report)
@@ -91,12 +99,14 @@ class Following(Collector):
     def __init__(self, control_log: ControlLog, nodes: NodeClient, timelines: TimelineKeeper, followers: Followers) -> None:
         self._log, self._nodes, self._timelines, self._followers = control_log, nodes, timelines, followers
         self._found: tuple[State | None, dict[str, tuple[Project, Follow]]] = None, {}
+        self._recorded_at: dict[str, float] = {}  # by project, when its verified LSN was last recorded
         self._silent_since: dict[tuple[str, str], float] = {}  # by project and the host of its follower
 
     def _sources(self) -> dict[str, tuple[Project, Follow]]:
         if (state := self._log.state) is not self._found[0]:
             self._found = state, {i: (project, project.follow) for i, project in state.peek() if project.follow}
             self._followers.forget_all_but(set(self._found[1]))
+            self._recorded_at = {i: at for i, at in self._recorded_at.items() if i in self._found[1]}
             placed = {(i, follow.compute_host) for i, (_, follow) in self._found[1].items()}
             self._silent_since = {key: since for key, since in self._silent_since.items() if key in placed}
         return self._found[1]
@@ -124,17 +134,36 @@ class Following(Collector):
             and not await self._may_copy(project_id, project, follow)
         ):
             return None
+        work = FreshCopyWork(self._log, self._timelines, self._followers, project_id, project, follow)
+        if follow.fresh_copy is not None and not await self._has_copy_branch(work):
+            return None
         try:
             report = await self._followers.ask(project_id)
         except NodeError:
             self._silent_since.setdefault((project_id, follow.compute_host), time.monotonic())
             raise
         self._silent_since.pop((project_id, follow.compute_host), None)
-        if project.is_following:
+        if project.is_following and report.outdated and report.timeline == follow.timeline:
+            await work.go_back(report)
+        elif project.is_following and follow.fresh_copy and report.state == "following" and report.verified_lsn:
+            await work.take(report)
+        elif project.is_following:
             await self._record(project_id, project, follow, report)
         elif not await self._note_release(project_id, follow, report):
             await asyncio.sleep(_RELEASE_PERIOD_S)
         return None
+
+    async def _has_copy_branch(self, work: FreshCopyWork) -> bool:
+        """Whether the branches are as the next order needs them."""
+        project, follow = work.project, work.follow
+        branch = project.branches.get(follow.subscriber)
+        if not project.is_following:
+            if follow.subscriber:
+                await self._change(work.project_id, follow, "ends its fresh copy", remove_copy_branch)
+            return not follow.subscriber
+        if branch is None and project.timelines[follow.timeline].ready:
+            await work.add_branch()
+        return branch is not None and project.timelines[branch.timeline].ready
 
     def _targets(self, project_id: str, project: Project, follow: Follow) -> set[str]:
         """The hosts to one of which the follower is to move; none if it stays."""
@@ -188,18 +217,27 @@ class Following(Collector):
         note_source(wanted, report)
         if not follow.copied_at and timeline.ready:
             if follow.is_logical and report.state == "following":
-                first_lsn = await self._timelines.last_commit(self._log.state, project, follow.timeline, may_wake=True)
+                first_lsn = (
+                    format_lsn(report.verified_lsn)
+                    if report.verified_lsn
+                    else await self._timelines.last_commit(self._log.state, project, follow.timeline, may_wake=True)
+                )
                 wanted.copied_at = time.time()
             elif not follow.is_logical and report.lsn >= max(parse_lsn(first_lsn), follow.start_lsn + 1):
                 wanted.copied_at = time.time()
 
+        verified = timeline.verified_lsn  # for branches that are made while the follower does not answer
+        is_due = not verified or wanted != follow or time.monotonic() > self._recorded_at.get(project_id, 0) + _RECORD_PERIOD_S
+        if is_due and report.timeline == follow.timeline and report.verified_lsn > parse_lsn(verified or "0/0"):
+            verified, self._recorded_at[project_id] = format_lsn(report.verified_lsn), time.monotonic()
+
         def record(changed: Project, _: Follow) -> None:
-            changed.follow = wanted
+            changed.follow, changed.timelines[follow.timeline].verified_lsn = wanted, verified
             if wanted.copied_at != follow.copied_at:  # no earlier time can be branched
                 made, branch = changed.timelines[follow.timeline], changed.branches[follow.branch]
                 made.first_lsn, made.created_at, branch.created_at = first_lsn, wanted.copied_at, wanted.copied_at
 
-        if wanted != follow:
+        if wanted != follow or verified != timeline.verified_lsn:
             await self._change(project_id, follow, "has news", record)
 
     async def release(self, project_id: str) -> str:
@@ -228,7 +266,7 @@ class Following(Collector):
         await self._change(project_id, follow, "has left its source", release)  # the reconciler removes the job
         return True
 
-    async def _change(self, project_id: str, follow: Follow, what: str, change: Callable[[Project, Follow], None]) -> None:
+    async def _change(self, project_id: str, follow: Follow, what: str, change: Callable[[Project, Follow], object]) -> None:
         """Unless another decision came first: then the next round looks again."""
 
         def decide(state: State) -> None:

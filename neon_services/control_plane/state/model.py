@@ -113,6 +113,7 @@ class Timeline(_Part):
     lost_at: float = 0  # when safekeepers had lost it last
     kept_lsn: str = ""  # up to where it was there again then
     first_lsn: str = ""  # before it, the project's first role and database were still being created, or pg_upgrade ran
+    verified_lsn: str = ""  # of a logical follower: after it, rows may have been applied without their migration's DDL
     pg_version: int = 0  # 0: the one that the project was created with
     is_copy: bool = False  # the root of a schema-only or masked branch
     masking_rules: list[Rule] | None = None  # of such a root; None: schema-only
@@ -350,6 +351,15 @@ class Upgrade(_Part):
         return f"upgrade-{self.timeline[:16]}"
 
 
+class FreshCopy(_Part):
+    """The replacement of a logical follower's outdated copy (fresh_copies.py)."""
+
+    reason: str
+    roles: dict[str, str] = {}  # the source's that the outdated copy has, by their OID there
+    branch: str = ""  # the temporary one that makes the copy
+    is_unverified: bool = False  # the following branch has no verified state to serve meanwhile
+
+
 class Follow(_Part):
     """The outside Postgres that a branch follows (reconcile/following.py)."""
 
@@ -377,6 +387,12 @@ class Follow(_Part):
     logins: Logins | None = None  # the latest of a physical source, as is the survey
     survey: Survey | None = None
     consent: Consent | None = None  # None: an earlier release has begun to follow, and asked for none
+    fresh_copy: FreshCopy | None = None
+
+    @property
+    def subscriber(self) -> str:
+        """The branch whose primary runs a logical follower; "" while there is none."""
+        return self.branch if self.fresh_copy is None else self.fresh_copy.branch
 
     def password_holders(self) -> set[str] | None:
         """The roles that keep the source's passwords; None for all, so that an upgrade locks no role out on a guess."""
@@ -467,7 +483,7 @@ class Project(_Part):
 
     def refuse_if_following(self, branch_id: str, consequence: str) -> None:
         """Raises Refused."""
-        if self.follow_of(branch_id):
+        if self.follow_of(branch_id) or (self.follow and self.follow.fresh_copy and self.follow.subscriber == branch_id):
             name = self.branches[branch_id].name
             raise Refused(
                 422, f"branch {name} follows an outside Postgres, so {consequence}: create a branch of it, or cut over"

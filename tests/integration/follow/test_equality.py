@@ -114,19 +114,16 @@ def test_rows_are_compared_at_one_moment_and_a_difference_stops_the_cutover(whol
     assert project.sql("select count(distinct pad), count(*) from wide") == [(1, 1100)]
 
 
-def test_ddl_calls_for_another_comparison_and_swapped_tables_for_another_copy(sources, follow):
+def test_swapped_tables_are_copied_again_and_a_difference_can_be_forced(sources, follow):
     tables = (f"create table {name} as select '{name}' v; alter table {name} replica identity full" for name in "ab")
-    source = sources.managed(*tables, "alter table orders add code varchar check (code in ('a', 'b'))")
+    source = sources.managed(*tables)
     project = follow(source, method="logical")
-    source.sql("alter table a rename to c; alter table b rename to a; alter table c rename to b")
     assert project.compare()["state"] == "passed"
+    with project.copied_again():
+        source.sql("alter table a rename to c; alter table b rename to a; alter table c rename to b")
     assert project.sql("table a") == [("b",)]
-    # A restore has respelled the first constraint, and not this one.
-    migration = "alter table orders add kind varchar check (kind in ('c', 'd'))", "update a set v = gen_random_uuid()"
-    source.sql(*migration)
-    assert "kind character varying" in project.drift()
-    project.sql(WRITABLE, *migration)
-    assert project.wait_for().status()["comparison"]["state"] == "none"
+    assert project.status()["comparison"]["state"] == "none"
+    project.sql(WRITABLE, "update a set v = 'only here'")
     source.fence()
     with pytest.raises(AssertionError, match=r"rows of public\.a differ"):
         project.cut_over()
@@ -141,26 +138,27 @@ def test_rows_that_diverge_after_a_comparison_stop_the_cutover(sources, follow):
     )
     project = follow(source, method="logical")
     ((publication,),) = source.sql("select pubname from pg_publication")
-    source.sql(f"alter publication {publication} set (publish = 'insert')")
-    assert f"publication {publication} was altered" in project.drift()
-    source.sql(f"alter publication {publication} set (publish = 'insert, update, delete, truncate')")
-    assert project.wait_for().compare()["state"] == "passed"
-    source.sql(f"{tax.format(50)}; insert into g values (2); {tax.format(21)}", "delete from tags where v::text = '1.00'")
+    with project.copied_again():
+        source.sql(f"alter publication {publication} set (publish = 'insert')")
+    with project.copied_again():
+        source.sql(f"{tax.format(50)}; insert into g values (2); {tax.format(21)}")
+    assert project.compare()["different"] == ["public.g"]
+    source.sql("update g set id = id")
+    with project.copied_again():
+        project.compare(recopy=True)
+    assert project.compare()["state"] == "passed"
+    source.sql("delete from tags where v::text = '1.00'")
     source.fence()
-    with pytest.raises(AssertionError, match=r"rows of public\.g differ"):
-        project.cut_over()
-    source.sql(WRITABLE, "update g set id = id")
-    project.compare(recopy=True)
     with pytest.raises(AssertionError, match=r"rows of public\.tags differ"):
         project.cut_over()
-    project.compare(recopy=True)
+    with project.copied_again():
+        project.compare(recopy=True)
     project.cut_over()
     assert project.sql("select v::text from tags") == [("1.0",)]
 
 
 def test_what_a_dump_would_lose_is_named_beforehand(sources):
     source = sources.managed(
-        "create extension hstore; create table queue (id int); alter extension hstore add table queue",
         "create schema old; create table old.p (id int) partition by list (id); create table live partition of old.p default",
         "create table large with (fillfactor = 10) as select 1.0 v, repeat('x', 900) from generate_series(1, 4500)",
         "alter table large replica identity full; create table child (id int primary key references orders)",
@@ -181,7 +179,7 @@ def test_what_a_dump_would_lose_is_named_beforehand(sources):
         "create index broken on child (id); update pg_index set indisvalid = false where indexrelid = 'broken'::regclass"
     )
     named = {warning.rpartition(": public.")[2] for warning in asyncio.run(check())}
-    assert named >= {"queue", "live", "large", "child", "broken"}
+    assert named >= {"live", "large", "child", "broken"}
 
 
 def test_roles_and_the_databases_properties_stay_equal(sources, follow):
@@ -225,9 +223,8 @@ def test_a_database_in_sql_ascii_keeps_the_bytes_of_its_comments(sources, follow
     source.sql("update pg_database set encoding = 0, datcollate = 'C', datctype = 'C' where datname = 'shop'")
     source.sql(r"comment on table orders is E'caf\xe9'")
     project = follow(source, method="logical")
-    source.sql(r"comment on table orders is E'caf\xe8'")
-    assert "the comment on TABLE orders" in project.drift()
-    source.sql(r"comment on table orders is E'caf\xe9'")
+    with project.copied_again():
+        source.sql(r"comment on table orders is E'caf\xe8'")
     source.fence()
     assert project.wait_for().cut_over()["lsn"] != "0/0"
-    assert project.sql("select convert_to(obj_description('orders'::regclass), 'SQL_ASCII')") == [(b"caf\xe9",)]
+    assert project.sql("select convert_to(obj_description('orders'::regclass), 'SQL_ASCII')") == [(b"caf\xe8",)]

@@ -52,10 +52,14 @@ PROVIDERS = {
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)
-def test_the_customers_tables_move_without_an_option(sources, follow, provider):
+def test_the_customers_tables_move_and_none_stays_behind_unnamed(sources, follow, provider):
     (setup, warning), source = PROVIDERS[provider], sources.managed()
     source.sql(setup)
-    project = follow(source, method="logical")
+    exclude = {"schemas": ["storage", "vault"], "tables": ["auth.*"]} if provider == "supabase" else {}
+    if exclude:
+        with pytest.raises(Refusal, match=r"--exclude-schema 'storage' --exclude-schema 'vault' --exclude-table 'auth\.\*'"):
+            follow(source, method="logical")
+    project = follow(source, method="logical", exclude=exclude)
     assert warning in " ".join(project.warnings)
     project.api("PATCH", f"{project.path}/follow", {"source": {"password": PASSWORD}})
     project.role = "neondb_owner_2" if provider == "neon" else project.role
@@ -70,9 +74,11 @@ def test_the_database_postgres_gets_the_sources_collation(sources, follow):
     words = "create table words (w text primary key); insert into words values ('B'), ('a')"
     source.sql("alter database postgres owner to mover", "set role mover", words, database="postgres")
     project = follow(source, method="logical", login={"dbname": "postgres"})
+    with project.copied_again():
+        source.sql("alter table words add n int", database="postgres")
     source.fence("postgres")
     project.cut_over()
-    assert project.sql("table words order by w", database="postgres") == [("a",), ("B",)]
+    assert project.sql("select w from words order by w", database="postgres") == [("a",), ("B",)]
 
 
 def test_exclusions_by_option(sources, follow):

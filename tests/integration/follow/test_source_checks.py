@@ -30,6 +30,7 @@ FILES = [
     (f"host all dba all ident; {EVERYBODY}", "app"),
     ("hostssl all dba all scram-sha-256 clientcert=verify-full; hostssl all all all md5", "app"),
     (f"host shop app all reject; {EVERYBODY}", "dba"),
+    (f"hostgssenc all dba all reject; {EVERYBODY}", "app dba"),
     ("host sameuser all all md5", ""),
 ]
 
@@ -99,6 +100,8 @@ def test_a_host_that_is_not_loopback_must_offer_tls(whole, follow, sources):
     source = sources.primary(ssl="off")
     (source.pgdata / "pg_hba.conf").write_text("local all all trust\nhost all,replication mover 127.0.0.1/32 md5\n")
     source.sql("select pg_reload_conf()")
+    (source.pgdata / "pg_hba.conf").write_text((source.pgdata / "pg_hba.conf").read_text() + "hostssl all all all md5\n")
+    assert read(source, read_logins).admitted == ["mover"]
     login = {"host": "127.1", "port": str(source.port), "user": "mover", "password": PASSWORD, "dbname": "shop"}
     with pytest.raises(NeonError, match=r"SSL was required\. Turn on ssl"):
         Source(login).describe()

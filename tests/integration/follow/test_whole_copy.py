@@ -32,7 +32,7 @@ DATA = """
 create schema v2; create table v2.prices (cents int primary key); create table public.prices (cents int primary key);
 insert into v2.prices values (120); insert into public.prices values (99);
 set search_path = public;
-create extension pg_trgm; create extension hstore;
+create extension pg_trgm;
 create table words (word text collate "de-x-icu" primary key); insert into words values ('a'), ('B'), ('c');
 create table docs (id int primary key, body oid); insert into docs values (1, lo_from_bytea(0, 'contract'));
 select lo_put(body, 3000000, 'after a hole') from docs;
@@ -48,6 +48,11 @@ create table part partition of parts for values with (modulus 1, remainder 0); i
 grant usage on schema v2 to public; grant select on all tables in schema public, v2 to public;
 grant select on all sequences in schema public to public
 """
+EXTENSIONS = """
+set search_path = public; create extension address_standardizer_data_us;
+insert into us_lex (seq, word, stdword, token) values (1, 'own', 'OWN', 1); delete from us_gaz where id = 1;
+grant select on us_lex, us_gaz, us_rules, us_lex_id_seq, us_gaz_id_seq, us_rules_id_seq to public
+"""
 OF_SETTINGS = {
     "search_path": "select cents from prices",
     "isolation": "show transaction_isolation",
@@ -62,6 +67,8 @@ OF_DATA = {
     "an index": "set enable_seqscan = off; select string_agg(word, '') from (table words order by word) w",
     "large objects": "select md5(lo_get(body)), lomowner::regrole::text, lomacl::text, obj_description(body, 'pg_largeobject')"
     " from docs join pg_largeobject_metadata on oid = body",
+    "extensions' rows": "select max(word) filter (where is_custom), (select min(id) from us_gaz) from us_lex",
+    "extensions' sequences": "select last_value >= (select max(id) from us_lex) from us_lex_id_seq",
     "sequences": "select last_value >= 7000 and is_called from invoices",
     "materialized views": "select *, (select relispopulated from pg_class where relname = 'unpopulated') from stale",
 }
@@ -87,6 +94,7 @@ def source(sources):
             cursor = session.execute(statement)
             if statement.startswith("select format"):
                 session.execute(cursor.fetchone()[0])
+    made.sql(EXTENSIONS)
     made.sql(f"alter role app login password $${PASSWORD}$$", f"create role dba superuser login password $${PASSWORD}$$")
     hba = made.pgdata / "pg_hba.conf"
     hba.write_text(f"host all dba all reject\n{hba.read_text()}hostssl all all 0.0.0.0/0 scram-sha-256\n")
@@ -178,3 +186,31 @@ def test_roles_are_not_admitted_on_a_guess(source, follow):
     source.stop()
     project.cut_over()
     check_logins(project)
+
+
+def test_logical_following(source, follow):
+    project = follow(source, method="logical")
+    project.add_role("root", superuser=True)
+    assert here(project, OF_SETTINGS | OF_DATA, project.branch()) == at_source(source, OF_SETTINGS | OF_DATA)
+    source.sql("select lo_put(body, 0, 'CON') from docs", "refresh materialized view stale", "select lo_create(7)")
+    source.sql("alter large object 7 owner to app", "update us_lex set word = 'changed' where is_custom")
+    assert here(project, OF_DATA, project.branch()) == at_source(source, OF_DATA)
+    assert project.compare()["state"] == "passed"
+    source.sql("insert into carts (item) values ('last')", "select lo_unlink(7), lo_put(body, 3, 'T') from docs")
+    source.fence()
+    expected = at_source(source, OF_SETTINGS | OF_DATA | OF_UNLOGGED)
+    assert project.cut_over()["warnings"] == []
+    assert here(project, OF_SETTINGS | OF_DATA | OF_UNLOGGED) == expected
+    assert project.sql("select count(*) from pg_largeobject_metadata") == [(1,)]
+    assert not project.logs_in("dba", PASSWORD)
+
+
+def test_logical_following_refuses_what_it_cannot_read_until_that_is_excluded(source, follow):
+    source.sql("revoke select on us_lex from public", "select lo_create(7)")
+    tables = []
+    for refusal, name in (("us_lex cannot be read", "public.us_lex"), ("own large objects", "pg_catalog.pg_largeobject")):
+        with pytest.raises(Refusal, match=refusal):
+            follow(source, method="logical", exclude={"tables": tables})
+        tables.append(name)
+    project = follow(source, method="logical", exclude={"tables": tables})
+    assert project.sql("select count(*) from pg_largeobject_metadata") == [(0,)]

@@ -4,14 +4,12 @@ import asyncio
 from pathlib import Path
 
 from msgspec.structs import replace
-from psycopg import sql
 
 from neon_services.compute.jobs.follow import hosts
 from neon_services.compute.jobs.follow.collation_versions import mismatches, survey
 from neon_services.compute.jobs.follow.follower import Follower, Login, some
-from neon_services.compute.jobs.follow.subscriber import scope
+from neon_services.compute.jobs.follow.subscriber import publication, scope
 from neon_services.compute.jobs.follow.subscriber.dumps import run
-from neon_services.compute.jobs.follow.subscriber.publication import check_publisher
 from neon_services.compute.node.postgres_process import server_version
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
@@ -21,7 +19,6 @@ from neon_services.source.sessions import Session, SourceError, column, connect,
 
 _OLDEST_MAJOR = 15
 _SIZES = {"wal_segment_size": WAL_SEGMENT_SIZE, "block_size": 8192, "wal_block_size": 8192, "segment_size": 131072}
-_NAMED_SLOTS = "FROM pg_replication_slots WHERE slot_name ~ %s"
 _SLOTS = """
 SELECT count(*) FILTER (WHERE slot_name = %s), current_setting('max_replication_slots')::int - count(*)
 FROM pg_replication_slots
@@ -64,7 +61,7 @@ class Inspection(Follower):
             facts = await self._describe(session, self.primary_login)
             exclusions = await scope.complete(session, self.order.exclusions)
             await self._check_extensions(session, exclusions, facts.pg_version)
-            self._report.warnings += await check_publisher(session, exclusions)
+            self._report.warnings += await publication.check_publisher(session, exclusions)
         async with connect(self.primary_login, "database"):  # managed services give the right by a role of their own
             return replace(facts, exclusions=exclusions)
 
@@ -157,13 +154,10 @@ class Release(Follower):
         slot = self.order.slot
         try:
             async with connect(login) as session:
-                if self.order.is_logical and session.info.parameter_status("in_hot_standby") != "on":
-                    await session.execute(sql.SQL("DROP PUBLICATION IF EXISTS {}").format(sql.Identifier(slot)))
-                # An interrupted copy of a table leaves a slot that is named after the subscriber's system identifier.
-                names = f"^({slot}|pg_[0-9]+_sync_[0-9]+_{self.order.subscriber_id})$"
-                if self.order.is_logical:  # the endpoint of a deleted project may still be stopping
-                    await column(session, f"SELECT pg_terminate_backend(active_pid, 2000) {_NAMED_SLOTS}", names)
-                await column(session, f"SELECT pg_drop_replication_slot(slot_name) {_NAMED_SLOTS}", names)
+                if self.order.is_logical:
+                    await publication.remove(session, slot, self.order.subscriber_id)
+                else:
+                    await hosts.drop_slot(session, slot)
         except SourceError as error:
             return f"{host}: {error}"
         return ""

@@ -1,8 +1,8 @@
 """Follows one database by logical replication. It runs in the compute_ctl of the branch's primary, whose Postgres subscribes.
 
-Invariants: it agrees to a cutover only when the schemas, roles and sequences are equal, every table has passed a comparison
-since its last DDL, and all commits of the source are here. The password is in a file of this compute and in no catalog, so no
-branch can log in at the source.
+Invariants: it agrees to a cutover only when the schemas, roles and sequences are equal, every table has passed a comparison,
+what is not replicated has been copied, and all commits of the source are here. The password is in a file of this compute and
+in no catalog, so no branch can log in at the source.
 """
 
 import asyncio
@@ -32,7 +32,8 @@ log = logging.getLogger(__name__)
 _PASSFILE = "neon.source.pgpass"
 _PERIOD_S, _COPY_PERIOD_S = 5.0, 1.0
 _REST_FACTOR = 20  # reading a large schema takes no more than this part of the source's time
-_QUIET_S = 1.0
+_QUIET_S, _GUARD_PERIOD_S = 1.0, 0.25
+_FINISH_PATIENCE_S, _FINISH_VALID_S = 3.0, 30.0
 _COMPARISON_ROUNDS = 3
 _IS_PAUSED = "replication pauses until the source's open transactions have ended, to begin a comparison of rows"
 
@@ -54,6 +55,7 @@ class LogicalFollower(Follower):
         self._comparison, self._is_paused = Comparison(), False
         self._comparing: asyncio.Task[None] | None = None
         self._guarding: asyncio.Task[None] | None = None
+        self._finishing: tuple[list[str], asyncio.Task[float]] | None = None  # under this version of the source's fence
         self._last_commit: tuple[list[str], float] = [], 0  # and when it was first seen
 
     def report(self) -> Report:
@@ -66,7 +68,16 @@ class LogicalFollower(Follower):
         else:
             found.state = "passed" if reconciler.uncompared() == [] else "none"
         self._report.lsn, self._report.comparison = reconciler.progress.arrived_lsn, found
-        return reconciler.progress.fill_in(self._report)
+        memory, report = reconciler.memory, reconciler.progress.fill_in(self._report)
+        report.timeline, report.verified_lsn, report.lag_bytes = (
+            self.order.timeline,
+            memory.verified_lsn,
+            reconciler.unapplied_bytes,
+        )
+        report.outdated = memory.outdated[:TEXT_MAX] if self.order.is_copied else ""
+        report.roles = memory.roles if report.outdated or not self.order.is_copied else {}
+        report.complete_s = report.complete_s if self.order.is_copied else None  # no branch has this copy yet
+        return report
 
     async def run(self) -> None:
         while await self._is_subscribed():
@@ -78,20 +89,24 @@ class LogicalFollower(Follower):
         await self.close()
 
     async def close(self) -> None:
-        for task in filter(None, (self._comparing, self._guarding)):
+        for task in filter(None, (self._comparing, self._guarding, self._finishing and self._finishing[1])):
             task.cancel()
             await asyncio.wait([task])
 
     async def _guard_source(self) -> None:
         """Production must not wait for a long round. It ends with the subscription, also if ``run`` is not called again."""
         while not self._report.is_final:
-            await asyncio.sleep(_PERIOD_S)
+            await asyncio.sleep(_PERIOD_S if self.order.is_copied else _GUARD_PERIOD_S)
             try:
                 if not self.order.is_copied or await self._is_subscribed():
                     async with self._reconciler.source() as source:
                         await publication.unpublish_endangered(source, self.order.slot)
+                        for _ in range(0 if self.order.is_copied else int(_PERIOD_S / _GUARD_PERIOD_S)):
+                            await publication.end_blocking_copies(source)
+                            await asyncio.sleep(_GUARD_PERIOD_S)
             except NeonError as error:
-                log.warning("cannot look for tables without a replica identity: %s", error)
+                log.warning("cannot look whether following harms the source: %s", error)
+                await asyncio.sleep(_PERIOD_S)
 
     @contextlib.asynccontextmanager
     async def _subscription(self) -> AsyncIterator[Subscription]:
@@ -113,7 +128,7 @@ class LogicalFollower(Follower):
                     self.say("stopped", "the subscription was dropped", is_final=True)
                     return False
                 (self._report.subscriber_id,) = await column(admin, "SELECT system_identifier FROM pg_control_system()")
-                return self._report.subscriber_id == self.order.subscriber_id and await self._reconciler.subscribe(admin)
+            return self._report.subscriber_id == self.order.subscriber_id and await self._reconciler.subscribe()
 
     # -- questions
 
@@ -151,7 +166,7 @@ class LogicalFollower(Follower):
         if self._reconciler.uncompared() is None and (obstacle := await self._sync()):
             return obstacle, []
         obstacle = self._why_rows_may_differ() or await self._why_source_may_write() or await self._sync()
-        if obstacle := obstacle or self._why_rows_may_differ() or await self._recheck():
+        if obstacle := obstacle or self._why_rows_may_differ():
             return obstacle, []
         async with self._reconciler.source() as source:
             writers = await fence.read_writers(source)
@@ -159,24 +174,48 @@ class LogicalFollower(Follower):
             return f"the source must make no commit for {_QUIET_S:.0f} s: a session can override its read-only default", []
         return self._fence.obstacle(writers), writers.warnings()
 
-    async def _recheck(self) -> str:
+    async def _recheck(self) -> None:
         """The source should be quiet now, so this takes no snapshots; a mismatch only calls for a real comparison."""
         reconciler = self._reconciler
         async with self._subscription() as subscription, reconciler.source() as source:
+            if await reconciler.reconcile(subscription, waits=True) or self._report.message:
+                raise NeonError(self._report.message or "the source's last commits have yet to be applied")
             await (await read_scope(source, self.order.exclusions)).apply(source)
             await comparison.prepare(source, here := subscription.session)
             memory = await subscription.recall()
             for name in reconciler.tables.keys() & await column(source, publication.RECHECKED):
-                columns = reconciler.tables[name].shape.columns
+                columns = reconciler.tables[name].columns
                 if not await comparison.has_equal_rows(source, here, name, columns, 0, lambda _: None):
                     memory.equal.pop(name, None)
             await subscription.remember(memory)
             reconciler.memory = memory
-        return self._why_rows_may_differ()
 
     async def _why_source_may_write(self) -> str:
+        """Once it cannot, ``_finish`` runs, which may take longer than a question."""
         async with self._reconciler.source() as source:
-            return self._fence.obstacle(await fence.read_writers(source))
+            obstacle = self._fence.obstacle(writers := await fence.read_writers(source))
+        if self._finishing is not None and (obstacle or self._finishing[0] != writers.version):
+            self._finishing[1].cancel()
+            self._finishing = None
+        if obstacle:
+            return obstacle
+        self._finishing = self._finishing or (writers.version, asyncio.create_task(self._finish()))
+        task, began = self._finishing[1], time.monotonic()
+        if not (await asyncio.wait([task], timeout=_FINISH_PATIENCE_S))[0]:
+            return "the data that are not replicated, and the tables without a key, are being compared"
+        self._finishing = None
+        return "" if task.result() > began - _FINISH_VALID_S else await self._why_source_may_write()
+
+    async def _finish(self) -> float:
+        """When it has ended."""
+        await self._copy_unreplicated()
+        await self._recheck()
+        return time.monotonic()
+
+    async def _copy_unreplicated(self) -> None:
+        with on_branch():
+            async with await self._server.connect(self.order.login.dbname) as session:
+                await self._reconciler.copy_unreplicated(Subscription(session, self.directory), "all")
 
     async def _is_quiet(self) -> bool:
         async with self._subscription() as subscription:
@@ -220,17 +259,17 @@ class LogicalFollower(Follower):
             self._comparing = None
 
     async def _prepare_comparison(self, wish: Verify) -> None:
-        """Until no table is being copied."""
+        reconciler = self._reconciler
         async with self._subscription() as subscription:
             memory = await subscription.recall()
+            if wish.recopy and memory.different:
+                memory.outdated = f"the rows of {some(memory.different)} differ from the source's"
             if not (wish.only_new or wish.recopy):
                 memory.equal = {}
-                await subscription.remember(memory)
-            await self._reconciler.reconcile(subscription, waits=False, recopy=memory.different if wish.recopy else ())
-        while self._report.state == "copying":
-            await asyncio.sleep(_COPY_PERIOD_S + self._reconciler.cost_s)
-            async with self._subscription() as subscription:
-                await self._reconciler.reconcile(subscription, waits=False)
+            await subscription.remember(memory)
+            await reconciler.reconcile(subscription, waits=False)
+        if reconciler.versions is not None:
+            await self._copy_unreplicated()  # so that a cutover finds little left to copy
 
     async def _compare_once(self, max_rate_mb: int) -> list[str]:
         """The tables that need another snapshot."""
@@ -256,7 +295,7 @@ class LogicalFollower(Follower):
                 finally:
                     self._is_paused = False
             verdicts = {
-                name: await comparison.has_equal_rows(source, here, name, tables[name].shape.columns, max_rate_mb, progress)
+                name: await comparison.has_equal_rows(source, here, name, tables[name].columns, max_rate_mb, progress)
                 for name in names
             }
         async with self._subscription() as subscription:

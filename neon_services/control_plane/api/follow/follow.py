@@ -29,6 +29,7 @@ from neon_services.control_plane.nodes.followers import seal_login
 from neon_services.control_plane.reconcile.following import how_to_release, status_of
 from neon_services.control_plane.state.catalogs import catalog_of
 from neon_services.control_plane.state.drafts import make_draft
+from neon_services.control_plane.state.fresh_copies import remove_copy_branch
 from neon_services.control_plane.state.history import replace_timeline
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Follow, Missing, Project, Refused, State
@@ -100,8 +101,8 @@ class FollowStatus(TypedDict):
     host: Annotated[str, about("The source's hosts.")]
     slot: str
     state: protocol.State
-    message: Annotated[str, about("Why it waits or has stopped, and what to do. It may be empty.")]
-    copied_bytes: Annotated[int, about("Of the first copy, while that runs.")]
+    message: Annotated[str, about("Why it waits, copies again or has stopped, and what to do. It may be empty.")]
+    copied_bytes: Annotated[int, about("Of the first or a fresh copy, while that runs.")]
     total_bytes: Annotated[int, about("An estimate of that copy's size.")]
     lag_bytes: int
     lag_seconds: float
@@ -149,7 +150,7 @@ def _refusal(follow: Follow, report: Report) -> str:
         return _OLD_FOLLOWER if follow.is_logical else ""
     if report.comparison.different and report.comparison.state != "running":
         tables = ", ".join(report.comparison.different[:5])
-        return f"the rows of {tables} differ from the source's: copy them again with `neon-admin verify-source NAME --recopy`"
+        return f"the rows of {tables} differ from the source's: make a fresh copy with `neon-admin verify-source NAME --recopy`"
     return ""
 
 
@@ -283,6 +284,8 @@ class FollowWork:
             raise Refused(422, "only logical replication is compared: physical replication copies the source's pages and WAL")
         if not (follow.copied_at and project.is_following):
             raise Refused(422, "rows are compared only from the end of the first copy until following ends")
+        if follow.fresh_copy is not None:
+            raise Refused(423, f"a fresh copy is being made, because {follow.fresh_copy.reason}")
         if (await self._services.followers.ask(project_id, verify=wish)).comparison is None:
             raise Refused(422, _OLD_FOLLOWER)
         return self.status(project_id)
@@ -297,6 +300,8 @@ class FollowWork:
         if not follow.copied_at:
             cause = status.message or "wait for it"
             raise Refused(422, f"the first copy is not complete, so there is nothing to cut over to: {cause}")
+        if follow.fresh_copy is not None and (not wish.force or follow.fresh_copy.is_unverified):
+            raise Refused(423, status.message)
         is_stuck = status.state == "stopped" or (wish.dry_run and follow.is_logical and status.state == "waiting")
         if is_stuck and not wish.force:
             raise Refused(
@@ -307,11 +312,15 @@ class FollowWork:
             return {"warnings": interruption + await self._check(project_id, project, wish), "operations": []}
         obstacle, refusal, warnings = follow.stopped, "", []
         try:
-            if not follow.stopped:
+            if follow.fresh_copy is not None:
+                obstacle = status.message
+            elif not follow.stopped:
                 if wish.force and follow.is_logical:  # the next question waits for no commit while rows are not compared
                     await services.followers.ask(project_id, "sync")
                 report = await services.followers.ask(project_id, "cutover")
                 obstacle, refusal, warnings = report.obstacle, _refusal(follow, report), list(report.warnings)
+                if report.outdated:  # the branch is about to go back to its last verified state
+                    raise Refused(423, f"a fresh copy is being made, because {report.outdated}")
         except NodeError as error:
             obstacle = f"the follower does not answer: {error.reason}"
         if lost := self._judge(project_id, project)[0]:
@@ -329,8 +338,10 @@ class FollowWork:
         services, follow, warnings, refusal = self._services, _follow_of(project), [], ""
         await services.catalog(project_id, follow.branch)  # the pageserver keeps up
         try:
-            if project.is_following:
+            if project.is_following and follow.fresh_copy is None:
                 report = await services.followers.ask(project_id, "check")
+                if report.outdated:
+                    raise Refused(423, f"a fresh copy is being made, because {report.outdated}")
                 warnings, refusal = list(report.warnings), report.obstacle or _refusal(follow, report)
                 if report.comparison is not None and report.comparison.state in ("none", "running", "failed"):
                     warnings.append("the rows have yet to be compared with the source's: keep it writable until they are")
@@ -377,7 +388,11 @@ class FollowWork:
             branch, draft = changed.branch(follow.branch), _follow_of(changed)
             if draft.ended_at:
                 raise Refused(409, f"project {changed.name} has been cut over already")
-            draft.ended_at, draft.is_released, branch.updated_at = now, False, now
+            if draft.timeline != follow.timeline:
+                raise Refused(423, "the branch has just got another copy of the source: try again")
+            remove_copy_branch(changed, draft)
+            draft.ended_at, draft.is_released, draft.fresh_copy, branch.updated_at = now, False, None, now
+            changed.timelines[follow.timeline].verified_lsn = ""
             take_latest(changed, follow)
             take_over(branch, roles, "move")  # which also drops a logical follower's subscription
             if not follow.is_logical:
@@ -445,7 +460,7 @@ class FollowHandlers:
         """Check and change the source's address or login, or try again after following has stopped."""
         return await self._work.update(request.match_info["project"], await read_body(request, SourceChange))
 
-    @route(role="admin", body=Verify)
+    @route(role="admin", body=Verify, errors=[423])
     async def verify(self, request: web.Request) -> FollowResult:
         """Begin to compare the rows with those of a logical source, unless that runs. The state of following has the result."""
         return await self._work.verify(request.match_info["project"], await read_body(request, Verify))

@@ -8,6 +8,7 @@ from neon_services.control_plane.api.middleware import read_time
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.state.model import Refused
+from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.ground.pgtime import precise_time
 
 
@@ -19,14 +20,41 @@ async def catch_up(services: Services, project_id: str, branch_id: str, *, waits
         if follow.stopped:
             raise Refused(422, f"the first copy of the source has failed: {follow.stopped}")
         raise Refused(423, "the first copy of the source is not complete: try again when it is")
-    if follow is None or not waits:
+    if follow is None:
+        project.refuse_if_following(branch_id, "its copy is incomplete")
         return ""
-    try:
-        obstacle = follow.stopped or (await services.followers.ask(project_id, "sync")).obstacle
-    except NodeError as error:
-        return f"the follower does not answer: {error.reason}"
-    await update_project(services, project_id)
-    return obstacle
+    obstacle = ""
+    if waits and follow.fresh_copy is None:
+        try:
+            obstacle = follow.stopped or (await services.followers.ask(project_id, "sync")).obstacle
+        except NodeError as error:
+            obstacle = f"the follower does not answer: {error.reason}"
+    if waits:
+        await update_project(services, project_id)
+    project = services.log.state.project(project_id)
+    if not project.timelines[project.branch(branch_id).timeline].ready:  # it has just gone back to a verified state
+        await services.reconciler.reconcile(project_id)
+    if (copy := (project.follow_of(branch_id) or follow).fresh_copy) is None:
+        return obstacle
+    if copy.is_unverified:
+        raise Refused(423, "no state of the branch is known to fit the source's schema: wait for its fresh copy")
+    return f"a fresh copy is being made, because {copy.reason}" if waits else ""
+
+
+async def verified(services: Services, project_id: str, point: Point, *, is_exact: bool) -> Point:
+    """The last point up to this one at which a logical follower had a state of its source. Raises Refused, NodeError."""
+    state, report = services.log.state, services.followers.heard(project_id).report
+    project = state.project(project_id)
+    follow, limit = project.follow, parse_lsn(project.timelines[point.timeline].verified_lsn or "0/0")
+    if follow is not None and follow.timeline == point.timeline and not follow.ended_at:
+        limit = max(limit, Lsn(report.verified_lsn if report.timeline == point.timeline else 0))
+        if follow.fresh_copy and not point.lsn:  # unlike the end, an LSN stays valid when the copy replaces this timeline
+            return replace(point, lsn=await services.timelines.last_commit(state, project, point.timeline, may_wake=True))
+    if not limit or (point.lsn and parse_lsn(point.lsn) <= limit):
+        return point
+    if is_exact:
+        raise Refused(422, f"the rows at {point.lsn} may not fit the source's schema: choose {format_lsn(limit)} or earlier")
+    return replace(point, lsn=await services.timelines.point(state, project, point.timeline, format_lsn(limit), None))
 
 
 async def with_lag(services: Services, project_id: str, point: Point, moment: str | None, reason: str) -> Point:

@@ -126,6 +126,11 @@ class Dumper:
         self._programs, self._conninfo, self._exclusions, self._whose = programs, conninfo, exclusions, whose
         self._last: tuple[list[object], Dump] | None = None
 
+    @property
+    def last(self) -> Dump:
+        assert self._last is not None
+        return self._last[1]
+
     async def current(self, session: Session) -> Dump:
         """Also applies the dump's scope to the session."""
         but = {"pg_description": "WHERE classoid <> 'pg_subscription'::regclass"}  # the follower's memory

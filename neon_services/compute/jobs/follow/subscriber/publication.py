@@ -1,5 +1,6 @@
 """The source's side of logical replication: what it must allow, what is published, and how far it has written."""
 
+import asyncio
 import re
 from collections.abc import Iterable
 from typing import Literal
@@ -23,6 +24,19 @@ _RELATIONS = """
     AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')) AS c
 """
 TABLES = f"SELECT name, c.oid FROM {_RELATIONS} WHERE relkind = 'r' AND relpersistence = 'p'"
+_IS_EXCLUDED = "{} = ANY(coalesce(current_setting('follow.excluded', true), '{{}}')::oid[])"
+#: What ``unreplicated.py`` copies, and sequences. An extension's relation has its name and version, and perhaps the
+#: condition for the user's rows.
+UNREPLICATED = f"""
+SELECT c.*, c.oid::regclass::text AS name, extname || ' ' || extversion AS extension,
+    extcondition[array_position(extconfig, c.oid)] AS condition
+FROM pg_class c LEFT JOIN pg_depend ON (classid, objid, deptype) = (c.tableoid, c.oid, 'e')
+LEFT JOIN pg_extension e ON e.oid = refobjid
+WHERE c.oid >= 16384 AND relpersistence <> 't' AND NOT {_IS_EXCLUDED.format("c.oid")}
+    AND relnamespace <> 'information_schema'::regnamespace
+    AND (relkind IN ('m', 'S') OR (relkind = 'r' AND (relpersistence = 'u' OR e.oid IS NOT NULL)))
+"""
+HAS_LARGE_OBJECTS = "NOT " + _IS_EXCLUDED.format("'pg_largeobject'::regclass")  #: whether they are to be copied
 _PUBLISHED = "c.oid IN (SELECT prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE pubname = %s)"
 _IDENTITY = """FROM pg_index WHERE indrelid = c.oid AND indisvalid AND indimmediate
     AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END"""
@@ -42,34 +56,36 @@ _REFUSALS = {
     "belong to others, and only an owner may publish a table: grant their owners to the role, or use --exclude-schema": (
         f"{TABLES} AND NOT pg_has_role(relowner, 'USAGE')"
     ),
-    "cannot be read in full: grant the role SELECT and USAGE of their schemas, and BYPASSRLS": (
-        f"""SELECT name FROM {_RELATIONS} WHERE relkind IN ('r', 'p', 'S') AND NOT (has_table_privilege(oid, 'SELECT')
+    "cannot be read in full: grant the role SELECT and USAGE of their schemas, and BYPASSRLS, or use --exclude-table": (
+        f"""SELECT name FROM (SELECT name, oid, relnamespace FROM {_RELATIONS} WHERE relkind IN ('r', 'p')
+            UNION SELECT name, oid, relnamespace FROM ({UNREPLICATED}) c) c WHERE NOT (has_table_privilege(oid, 'SELECT')
         AND has_schema_privilege(relnamespace, 'USAGE') AND NOT row_security_active(oid))"""
+    ),
+    "own large objects that cannot be read: grant them to the role, or use --exclude-table pg_catalog.pg_largeobject": (
+        f"""SELECT DISTINCT lomowner::regrole::text FROM pg_largeobject_metadata WHERE {HAS_LARGE_OBJECTS}
+        AND current_setting('is_superuser') = 'off' AND current_setting('lo_compat_privileges') = 'off'
+        AND NOT EXISTS (SELECT FROM aclexplode(nullif(coalesce(lomacl, acldefault('L', lomowner)), '{{}}'))
+            WHERE privilege_type = 'SELECT' AND CASE grantee WHEN 0 THEN true ELSE pg_has_role(grantee, 'USAGE') END)"""
     ),
 }
 #: Without a key, the subscriber changes the first row that compares equal, which may be another: 1.0 for 1.00, or a citext's
-#: other case. A cutover compares such tables again, as many as fit into its pause.
-_AMBIGUOUS = f"""
-SELECT name FROM (SELECT name, sum(pg_table_size(oid) + (256 << 10)) OVER (ORDER BY pg_table_size(oid), oid) <= 32 << 20 AS fits
-    FROM ({TABLES} AND relreplident = 'f') t
+#: other case. A cutover compares such tables again during its pause.
+RECHECKED = f"""
+SELECT name FROM ({TABLES} AND relreplident = 'f') t
     WHERE NOT EXISTS (SELECT FROM pg_index WHERE indrelid = t.oid AND indisprimary AND indimmediate)
     AND EXISTS (SELECT FROM pg_attribute LEFT JOIN pg_collation l ON l.oid = attcollation
         WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped AND NOT (collisdeterministic IS NOT FALSE AND (
             atttypid = ANY('{{bool,int2,int4,int8,uuid,date,time,timestamp,timestamptz,bytea,text,varchar}}'::regtype[])
-            OR atttypid = ANY('{{numeric,bpchar}}'::regtype[]) AND atttypmod > 0)))) found
+            OR atttypid = ANY('{{numeric,bpchar}}'::regtype[]) AND atttypmod > 0)))
 """
-RECHECKED = f"{_AMBIGUOUS} WHERE fits"
 _IS_NARROWED = """
 SELECT 1 FROM pg_publication p WHERE pubname = %s AND (NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate) OR EXISTS (
     SELECT FROM pg_publication_rel r WHERE prpubid = p.oid AND jsonb_strip_nulls(to_jsonb(r)) ?| '{prqual,prattrs}'))
 """
 _WARNINGS = {
-    "an update or delete after the comparison can hit another row that compares equal, unless these get a primary key": (
-        f"{_AMBIGUOUS} WHERE NOT fits"
+    "a cutover reads these tables on both sides while writes are paused, unless they get a primary key": (
+        f"{RECHECKED} AND pg_table_size(oid) > 1 << 20"
     ),
-    "extensions' tables are only as CREATE EXTENSION makes them": """
-        SELECT c.oid::regclass::text FROM pg_class c JOIN pg_depend ON (classid, objid, deptype) = (c.tableoid, c.oid, 'e')
-        WHERE relkind IN ('r', 'p') EXCEPT SELECT unnest(extconfig)::regclass::text FROM pg_extension""",
     "these partitions are left out with their parents": """
         SELECT c.oid::regclass::text FROM pg_class c JOIN pg_inherits ON inhrelid = c.oid JOIN pg_class p ON p.oid = inhparent
         WHERE p.relkind = 'p' AND c.relnamespace <> p.relnamespace
@@ -80,10 +96,6 @@ _WARNINGS = {
     "foreign keys whose triggers are disabled are enforced here": (
         f"SELECT DISTINCT name FROM {_RELATIONS} JOIN pg_trigger ON tgrelid = c.oid WHERE tgisinternal AND tgenabled = 'D'"
     ),
-    "unlogged tables stay empty": f"SELECT name FROM {_RELATIONS} WHERE relkind = 'r' AND relpersistence = 'u'",
-    "materialized views are as of the first copy, until you refresh them": f"SELECT name FROM {_RELATIONS} WHERE relkind = 'm'",
-    "large objects are not copied": "SELECT count(*)::text FROM pg_largeobject_metadata HAVING count(*) > 0",
-    "the rows of extensions' tables are not copied": "SELECT unnest(extconfig)::regclass::text FROM pg_extension",
     "user mappings lose their options": "SELECT srvname || ' for ' || usename FROM pg_user_mappings WHERE umoptions IS NULL",
     "publications are not copied": "SELECT pubname FROM pg_publication WHERE pubname <> current_setting('follow.publication')",
     "tablespaces are not copied, but their contents are": "SELECT spcname FROM pg_tablespace WHERE oid >= 16384",
@@ -130,7 +142,22 @@ WHERE slot_name = %s AND wal_status <> 'lost'
 _MAY_EMIT = "SELECT bool_and(has_function_privilege(oid, 'EXECUTE')) FROM pg_proc WHERE proname = 'pg_logical_emit_message'"
 #: For sessions on both sides, whose answers are compared as text.
 SPELLING = "SET quote_all_identifiers = off; SET standard_conforming_strings = on; SET datestyle = ISO; SET timezone = UTC"
-_SEQUENCES, _SEQUENCES_AT_ONCE = f"SELECT name FROM {_RELATIONS} WHERE relkind = 'S'", 200
+_SEQUENCES, _SEQUENCES_AT_ONCE = f"SELECT name FROM ({UNREPLICATED}) c WHERE relkind = 'S'", 200
+#: A commit is streamed before other sessions see it, and it can stay so for as long as a synchronous standby is slow.
+_MAY_HIDE_DDL = """
+SELECT 1 FROM pg_locks held JOIN pg_locks own USING (virtualtransaction)
+WHERE current_setting('synchronous_standby_names') <> '' AND own.locktype = 'transactionid' AND held.granted
+    AND held.locktype IN ('relation', 'object') AND held.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'AccessExclusiveLock')
+    AND held.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = held.pid AND state IS NOT NULL
+        AND wait_event IS DISTINCT FROM 'SyncRep')
+"""
+_BLOCKERS = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = session_user AND application_name = %s
+    AND backend_type = 'walsender' AND pid IN (
+        SELECT unnest(pg_blocking_pids(pid)) FROM pg_locks WHERE locktype = 'relation' AND NOT granted)
+"""
+_SLOTS = "FROM pg_replication_slots WHERE slot_name ~ %s"
 
 
 async def check_publisher(session: Session, exclusions: Exclusions) -> list[str]:
@@ -167,10 +194,32 @@ async def would_be_synchronous(session: Session) -> str:
     return "synchronous_standby_names would make the source's commits wait for this cluster: name its own standbys there"
 
 
-async def narrowed(session: Session, publication: str) -> str:
-    if not await column(session, _IS_NARROWED, publication):
-        return ""
-    return f"the publication {publication} was altered to leave out changes, rows or columns: undo that at the source"
+async def is_narrowed(session: Session, publication: str) -> bool:
+    return bool(await column(session, _IS_NARROWED, publication))
+
+
+async def may_hide_ddl(session: Session) -> bool:
+    """Whether a transaction whose rows have arrived may have DDL that this session does not see yet."""
+    for _ in range(10):
+        if not await column(session, _MAY_HIDE_DDL):
+            return False
+        await asyncio.sleep(0.05)
+    return True
+
+
+async def end_blocking_copies(session: Session) -> None:
+    """A migration that waits for the copy of a table makes all queries of that table wait. Postgres repeats the copy."""
+    await column(session, _BLOCKERS, APPLICATION_NAME)
+
+
+async def remove(session: Session, slot: str, subscriber_id: int) -> None:
+    """Drop the publication and the slot, also while a worker that is ending still uses it."""
+    if session.info.parameter_status("in_hot_standby") != "on":
+        await session.execute(sql.SQL("DROP PUBLICATION IF EXISTS {}").format(sql.Identifier(slot)))
+    # An interrupted copy of a table leaves a slot that is named after the subscriber's system identifier.
+    names = f"^({slot}|pg_[0-9]+_sync_[0-9]+_{subscriber_id})$"
+    await column(session, f"SELECT pg_terminate_backend(active_pid, 2000) {_SLOTS}", names)
+    await column(session, f"SELECT pg_drop_replication_slot(slot_name) {_SLOTS}", names)
 
 
 async def unpublishable(session: Session) -> str:

@@ -1,53 +1,67 @@
-"""Brings the branch and its subscription in line with what the source is now, and sets the follower's state.
+"""Copies the source's database, keeps its subscription running, and sets the follower's state.
 
-Invariant: rows are applied only while the two schemas agree, as of the last round.
+Postgres replicates a migration's rows without its DDL. So each round ends with a look at the source's schema, and only then
+counts the rows that were applied before as *verified*. A copy whose source has another schema is *outdated*, and is replaced.
 """
 
 import asyncio
 import contextlib
+import logging
+import re
 import time
-from collections.abc import AsyncIterator, Iterable
-from dataclasses import dataclass, replace
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from neon_services.compute.catalog.following import LAST_COMMIT
 from neon_services.compute.jobs.follow.follower import SYNC_PATIENCE_S, Follower, some
-from neon_services.compute.jobs.follow.hosts import START_AGAIN, drop_slot
 from neon_services.compute.jobs.follow.progress import Progress
 from neon_services.compute.jobs.follow.subscriber import publication, roles
 from neon_services.compute.jobs.follow.subscriber.dumps import Dump, Dumper, digest
 from neon_services.compute.jobs.follow.subscriber.memory import Memory, Table, read_tables
-from neon_services.compute.jobs.follow.subscriber.schema_copy import Locale, SchemaCopy, create_database, read_locale
-from neon_services.compute.jobs.follow.subscriber.subscription import EMPTY_VIEWS, Failure, Subscription
+from neon_services.compute.jobs.follow.subscriber.schema_copy import (
+    create_schema,
+    local_conninfo,
+    read_locale,
+    replace_database,
+)
+from neon_services.compute.jobs.follow.subscriber.subscription import Failure, Subscription
+from neon_services.compute.jobs.follow.subscriber.unreplicated import Depth, Unreplicated
 from neon_services.compute.sessions import Server, execute
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.follow import Report
 from neon_services.source.sessions import Session, column, connect
 from neon_services.source.settings import read_settings
 
+log = logging.getLogger(__name__)
+
 _POLL_S = 0.02
+_QUIET_S = 2.0  # a deploy has many migrations, and a copy between two of them would be in vain
+_NEXT_RESTORE_S = 30.0
 _NO_WORKER_S = 30.0
 _NO_WORKER = "the subscription gets no worker: raise max_logical_replication_workers and max_worker_processes of the endpoint"
-_RETRY = "If a migration has removed that table or column, or rows differ, retry: that copies all tables again"
+_RETRY = "A retry makes a fresh copy"
 _ONLY_HERE = {
     "the source has other versions of these extensions": "SELECT extname || ' ' || extversion FROM pg_extension",
-    "these materialized views cannot be read until you refresh them": EMPTY_VIEWS,
     "these roles exist only here": "SELECT rolname FROM pg_roles",
 }
-_IS_COPYING = "tables are being copied, and lack rows until then"
+_HEALTH_CHECK = re.compile("(TABLE |SEQUENCE )?health_check(_id_seq| id| health_check_pkey)?")
+_NEXT_XID = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
 
 
 @dataclass(frozen=True, slots=True)
-class _Source:
-    """What one round has read there."""
+class _Schema:
+    """The source's."""
 
-    lsn: int
-    wal_timeline: str  #: a failover may have lost commits that are here
     dump: Dump
-    locale: Locale
-    roles: roles.Roles
-    triggers: list[str]
-    refusal: str
+    tables: dict[str, Table]
+    digest: str
+
+    @property
+    def published(self) -> str:
+        return digest([table.published for table in self.tables.values()])
 
 
 class Reconciler:
@@ -57,21 +71,27 @@ class Reconciler:
         self, follower: Follower, report: Report, server: Server, programs: Path, privileged_role: str, conninfo: str
     ) -> None:
         self._follower, self._order, self._report, self._server = follower, follower.order, report, server
-        self._privileged_role, self._conninfo, database = privileged_role, conninfo, follower.order.login.dbname
-        self._schema = SchemaCopy(server, programs, database)
+        self._privileged_role, self._conninfo, self._programs = privileged_role, conninfo, programs
+        self._here = local_conninfo(server, follower.order.login.dbname)
         self._theirs = Dumper(programs, conninfo, self._order.exclusions, "the source's")
-        self._ours = Dumper(programs, self._schema.conninfo(database), self._order.exclusions, "the branch's")
+        self._ours = Dumper(programs, self._here, self._order.exclusions, "the branch's")
+        self._copied: Dump | None = None  # the source's, when it last had the schema that is here
         self._failure: tuple[Failure, int] | None = None  # with the source's LSN then
         self._had_worker_at = time.monotonic()
-        self.progress, self.memory = Progress(), Memory()
+        self._source_lsn, self._applied_lsn, self._verified_xid = 0, 0, [""]
+        self.progress, self.memory, self.unreplicated = Progress(), Memory(roles=self._order.former_roles or {}), Unreplicated()
         self.tables: dict[str, Table] = {}  #: the source's
-        self.versions: dict[str, str] | None = None  #: of all tables, while the schemas agree and none is being copied
+        self.versions: dict[str, str] | None = None  #: of all tables, while the copy is complete and not outdated
         self._costs_s = 0.0, 0.0
 
     @property
     def cost_s(self) -> float:
         """Of a round at the source: the smaller of the last two, because one dump after a migration is no lasting load."""
         return min(self._costs_s)
+
+    @property
+    def unapplied_bytes(self) -> int:
+        return max(0, self._source_lsn - self._applied_lsn) if self._applied_lsn else 0
 
     def uncompared(self) -> list[str] | None:
         if self.versions is None:
@@ -81,7 +101,6 @@ class Reconciler:
     @contextlib.asynccontextmanager
     async def source(self) -> AsyncIterator[Session]:
         async with connect(self._follower.primary_login) as session:
-            self._report.settings = await read_settings(session)
             await session.execute(publication.SPELLING)
             yield session
 
@@ -93,184 +112,241 @@ class Reconciler:
             found = {text: ours[text].difference(await column(source, query), reserved) for text, query in _ONLY_HERE.items()}
         return [f"{text}: {some(sorted(names))}" for text, names in found.items() if names]
 
-    async def subscribe(self, admin: Session) -> bool:
-        slot, database = self._order.slot, self._order.login.dbname
+    async def _read_schema(self, source: Session) -> _Schema:
+        dump = await self._theirs.current(source)
+        tables = await read_tables(source, self._order.slot)
+        versions = [(name, table.version) for name, table in tables.items()]
+        return _Schema(dump, tables, digest(dump.digest, versions, await read_locale(source)))
+
+    async def subscribe(self) -> bool:
+        """Begin a copy in an empty database; whether that has worked."""
+        order, known = self._order, self.memory.roles
         self._follower.say("copying")
-        reserved = await roles.reserved_names(admin, self._privileged_role)
+        async with await self._server.connect() as admin:
+            reserved = await roles.reserved_names(admin, self._privileged_role)
         async with self.source() as source:
-            await publication.check_publisher(source, self._order.exclusions)
+            await publication.remove(source, order.slot, order.subscriber_id)  # first, so that no WAL is held while it waits
+            while order.former_roles is not None:
+                before = await self._read_schema(source)
+                await asyncio.sleep(_QUIET_S)
+                if (await self._read_schema(source)).digest == before.digest:
+                    break
+            await publication.check_publisher(source, order.exclusions)
             # The slot cannot decode WAL from before its publication.
-            await drop_slot(source, slot)
-            await execute(source, "DROP PUBLICATION IF EXISTS {0}; CREATE PUBLICATION {0}", slot)
+            await execute(source, "CREATE PUBLICATION {}", order.slot)
             await source.execute("SET lock_timeout = 0")  # it waits for the open transactions, and blocks nobody
-            await column(source, "SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", slot)
-            dump, locale = await self._theirs.current(source), await read_locale(source)
+            await column(source, "SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", order.slot)
+            schema, locale = await self._read_schema(source), await read_locale(source)
             their_roles = await roles.read_roles(source, reserved)
-        await create_database(admin, database, locale)
-        async with await self._server.connect(database) as here, here.transaction():
-            await roles.copy_roles(here, their_roles, {}, self._privileged_role)
+        await replace_database(self._server, order.login.dbname, locale)
+        async with await self._server.connect(order.login.dbname) as here, here.transaction():
+            await roles.copy_roles(here, their_roles, known, self._privileged_role)
+            await roles.drop_roles(here, their_roles, known, self._privileged_role)
+        self.memory = Memory(schema=schema.digest, roles=their_roles.names, attempt=order.attempt)
+        self.unreplicated, self._failure, self._had_worker_at = Unreplicated(), None, time.monotonic()
         try:
-            await self._schema.create(dump, self._conninfo, slot)
+            await create_schema(self._programs, self._here, schema.dump, self._conninfo, order.slot, self.memory)
         except NeonError as error:
-            self._follower.say("stopped", f"{error}. Correct or exclude that, and follow the source again", is_final=True)
-            return False
+            if order.former_roles is None:
+                self._follower.say("stopped", f"{error}. Correct or exclude that, and follow the source again", is_final=True)
+                return False
+            async with self.source() as source:
+                await publication.remove(source, order.slot, order.subscriber_id)
+            self._follower.say("waiting", f"{error}. The copy begins again when you have corrected that")
+            await asyncio.sleep(_NEXT_RESTORE_S)
+            raise NeonError(self._report.message) from error
         return True
 
-    async def reconcile(self, subscription: Subscription, *, waits: bool, recopy: Iterable[str] = ()) -> int:
-        """The bytes of WAL that are not applied. With ``waits`` those are all commits until now, and are durable here."""
-        here, memory = subscription.session, await subscription.recall()
+    async def reconcile(self, subscription: Subscription, *, waits: bool) -> int:
+        """The bytes of WAL that are not verified. With ``waits`` those are all commits until now, and are durable here."""
+        here, slot, began = subscription.session, self._order.slot, time.monotonic()
+        memory = self.memory = await subscription.recall()
+        if not memory.schema and not memory.outdated:
+            if await subscription.is_enabled():  # which that release was only while the schemas agreed
+                memory.verified_lsn = await subscription.end_lsn()
+            memory.outdated = "an earlier release has copied too little"
+        if memory.outdated:
+            return await self.give_up(subscription, memory.outdated)
         await subscription.disarm_triggers(memory)
-        if (theirs := await self._read_source(subscription, memory, waits, recopy)) is None:
+        reserved = await roles.reserved_names(here, self._privileged_role)
+        async with self.source() as source:
+            position = await publication.position(source, slot, flushes=waits)
+            await publication.unpublish_endangered(source, slot)
+            schema, their_roles = await self._read_schema(source), await roles.read_roles(source, reserved)
+            refusal = schema.dump.scope.refusal() or await publication.would_be_synchronous(source)
+            refusal = refusal or await publication.unpublishable(source)
+            is_narrowed = await publication.is_narrowed(source, slot)
+            # A failover may have lost commits that are here.
+            (wal_timeline,) = await column(source, "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)")
+            triggers = sorted(await publication.replica_triggers(source))
+        async with connect(self._follower.primary_login) as source:
+            self._report.settings = await read_settings(source)
+        self.tables, self._costs_s = schema.tables, (self._costs_s[1], time.monotonic() - began)
+        is_retry, memory.attempt = memory.attempt != self._order.attempt, self._order.attempt
+        if is_retry and (position is None or await self._is_stuck(subscription, position[0])):
+            return await self.give_up(subscription, "a retry was requested")
+        if position is None:
             await subscription.configure(self._conninfo, enabled=False)
-            lost = f"the slot {self._order.slot} was dropped, is on a former primary, or has exceeded max_slot_wal_keep_size"
-            self._follower.say("stopped", f"{lost}. {START_AGAIN}", is_final=True)
+            lost = f"the slot {slot} was dropped, is on a former primary, or has exceeded max_slot_wal_keep_size"
+            self._follower.say("stopped", f"{lost}. {_RETRY}", is_final=True)
             return 0
-        dump, ours = await self._ours.current(here), await read_tables(here, "")
-        obstacle = await self._obstacle(subscription, memory, theirs, dump, ours)
+        lsn, self._report.slot_bytes = position
+        self._source_lsn = lsn
+        self.progress.source_had(lsn, began)
+        if reason := self._why_outdated(schema) or await self._why_altered(subscription, is_narrowed):
+            return await self.give_up(subscription, reason)
+        obstacle = refusal or await self._copy_roles(subscription, their_roles)
         await subscription.configure(self._conninfo, enabled=not obstacle)
         if obstacle:
             await subscription.remember(memory)
-            self.memory, self.versions, self._failure, self._had_worker_at = memory, None, None, time.monotonic()
+            self.versions, self._failure, self._had_worker_at = None, None, time.monotonic()
             self._follower.say("stopped", obstacle)
             return 0
-        memory.triggers = theirs.triggers
-        is_complete = await self._copy_tables(subscription, memory, ours)
-        if is_complete and memory.constraints:
-            await subscription.resume_constraints(memory)
-            return await self.reconcile(subscription, waits=waits)  # which compares them
-        failure = await self._catch_up(subscription, memory, theirs.lsn, SYNC_PATIENCE_S if is_complete else 0)
-        await self._copy_unreplicated(subscription, memory, theirs, waits, refreshes=is_complete and not self._order.is_copied)
-        versions = {
-            name: digest(theirs.dump.digest, theirs.wal_timeline, table.version, ours[name].version)
-            for name, table in self.tables.items()
-        }
-        self.memory, self.versions = memory, versions if is_complete else None
-        copying = "" if is_complete or not self._order.is_copied else _IS_COPYING
-        self._follower.say("waiting" if failure else "following" if is_complete else "copying", failure or copying)
-        return max(0, theirs.lsn - self.progress.arrived_lsn)
+        memory.triggers = triggers
+        if is_complete := bool(memory.published) or await self._copy_tables(subscription):
+            await self._complete(subscription, schema)
+        problem = await self._catch_up(subscription, lsn, SYNC_PATIENCE_S if is_complete else 0)
+        await subscription.remember(memory)
+        if is_complete and not problem:
+            problem = await self._verify(subscription, waits=waits)
+        if memory.outdated:
+            return 0
+        ours = await read_tables(here, "") if is_complete else {}
+        versions = {name: digest(wal_timeline, table.version) for name, table in ours.items()}
+        self.versions = {name: versions.get(name, "") for name in self.tables} if is_complete else None
+        self._follower.say("waiting" if problem else "following" if is_complete and memory.verified_lsn else "copying", problem)
+        return max(0, lsn - self.progress.arrived_lsn)
 
-    async def _read_source(
-        self, subscription: Subscription, memory: Memory, waits: bool, recopy: Iterable[str]
-    ) -> _Source | None:
-        """None if the slot is lost. Tables whose copies are wrong leave the publication, and so are copied again."""
-        slot, began = self._order.slot, time.monotonic()
-        reserved = await roles.reserved_names(subscription.session, self._privileged_role)
-        if skips := memory.attempt != self._order.attempt and memory.stuck_lsn >= (await subscription.applied())[0]:
-            await subscription.configure(self._conninfo, enabled=False)
-        if memory.attempt != self._order.attempt:
-            recopy = [*recopy, *(name for name, is_copied in (await subscription.tables()).items() if not is_copied)]
-        async with self.source() as source:
-            if (position := await publication.position(source, slot, flushes=waits)) is None:
-                return None
-            lsn, self._report.slot_bytes = position
-            self.progress.source_had(lsn, began)
-            await publication.unpublish_endangered(source, slot)
-            dump, self.tables = await self._theirs.current(source), await read_tables(source, slot)
-            await self._unpublish(source, {*memory.note_source(self.tables), *(self.tables if skips else recopy)})
-            if skips:  # it fails until the worker has ended, and the next round repeats it
-                await column(source, "SELECT pg_replication_slot_advance(%s, pg_current_wal_flush_lsn())", slot)
-            refusal = dump.scope.refusal() or await publication.would_be_synchronous(source)
-            refusal = refusal or await publication.unpublishable(source) or await publication.narrowed(source, slot)
-            locale, their_roles = await read_locale(source), await roles.read_roles(source, reserved)
-            (timeline,) = await column(source, "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)")
-            found = _Source(
-                lsn, timeline, dump, locale, their_roles, sorted(await publication.replica_triggers(source)), refusal
-            )
-        if skips:
-            self._failure = None
-        memory.attempt, self._costs_s = self._order.attempt, (self._costs_s[1], time.monotonic() - began)
-        return found
+    async def give_up(self, subscription: Subscription, reason: str) -> int:
+        """End this copy. The control plane replaces one that has served, and the follower itself any other."""
+        memory, self.versions = self.memory, None
+        await subscription.configure(self._conninfo, enabled=False)
+        memory.outdated = reason
+        await subscription.remember(memory)
+        if self._order.is_copied:
+            self._follower.say("copying", reason)
+        else:
+            log.info("the copy begins again, because %s", reason)
+            self._follower.say("copying")
+            await subscription.drop()
+        return 0
 
-    async def _unpublish(self, source: Session, names: set[str]) -> None:
-        if published := [name for name, table in self.tables.items() if table.is_published and name in names]:
-            self.versions = None
-            await publication.alter(source, self._order.slot, "DROP", published)
-            self.tables = self.tables | {name: replace(self.tables[name], is_published=False) for name in published}
+    def _why_outdated(self, schema: _Schema) -> str:
+        if schema.digest == self.memory.schema:
+            self._copied = schema.dump
+            is_same = self.memory.published in ("", schema.published)
+            return "" if is_same else f"the publication {self._order.slot} has changed, so changes of rows may be missing"
+        old, new = (self._copied or schema.dump).objects, schema.dump.objects
+        names = sorted((name for name in old | new if old.get(name) != new.get(name)), key=lambda name: name.kind != "TABLE")
+        details = f" ({some([str(name) for name in names])})".encode(errors="replace").decode() if names else ""
+        return f"the source's schema has changed{details}"
 
-    async def _obstacle(
-        self, subscription: Subscription, memory: Memory, theirs: _Source, dump: Dump, ours: dict[str, Table]
-    ) -> str:
-        here = subscription.session
-        if (locale := await read_locale(here)) != theirs.locale:
-            return f"the database's encoding or locale is {locale} here, and {theirs.locale} at the source. {START_AGAIN}"
-        if not await roles.are_equal(here, theirs.roles, memory.roles):
-            async with subscription.changing(memory):
-                different = await roles.copy_roles(here, theirs.roles, memory.roles, self._privileged_role)
-                memory.roles |= theirs.roles.names
-            if different:
-                return f"roles or the database's properties differ from the source's even after: {some(different)}"
-            dump = await self._ours.current(here)  # it has the names of roles
-        differences = await self._schema.drift(theirs.dump, dump, locale, memory)
-        if differences := differences or [f"table {name} is new" for name in self.tables.keys() - ours.keys()]:
-            return (
-                f"the source's schema has changed: {some(differences)}. Following goes on when you have made the same change "
-                f"on the branch that follows, after SET default_transaction_read_only = off. {theirs.refusal}"
-            ).rstrip(". ")
-        if memory.roles != theirs.roles.names:
-            async with subscription.changing(memory):
-                await roles.drop_roles(here, theirs.roles, memory.roles, self._privileged_role)
-                memory.roles = theirs.roles.names
-        return theirs.refusal
+    async def _why_altered(self, subscription: Subscription, is_narrowed: bool) -> str:
+        if is_narrowed or any(not self.tables[name].published for name in await subscription.tables() if name in self.tables):
+            return f"the publication {self._order.slot} has left out changes, rows or columns"
+        if self.memory.own_schema and self.memory.own_schema != await self._own_schema(subscription.session):
+            return "the schema has changed on the branch that follows"
+        return ""
 
-    async def _copy_tables(self, subscription: Subscription, memory: Memory, ours: dict[str, Table]) -> bool:
-        """Whether all are copied. The rows here of a table that is not published are not the source's."""
-        if replaced := memory.note_copies(self.tables, ours):
-            async with self.source() as source:
-                await self._unpublish(source, replaced)
-        new = [name for name, table in self.tables.items() if not table.is_published]
-        memory.different = [name for name in memory.different if name in self.tables and name not in new]
+    async def _own_schema(self, here: Session) -> str:
+        """A compute may add the table of its health check."""
+        objects = (await self._ours.current(here)).objects
+        return digest(sorted(item for item in objects.items() if not _HEALTH_CHECK.fullmatch(item[0].name)))
+
+    async def _copy_roles(self, subscription: Subscription, theirs: roles.Roles) -> str:
+        """What still differs."""
+        here, memory = subscription.session, self.memory
+        if await roles.are_equal(here, theirs, memory.roles):
+            return ""
+        async with subscription.changing(memory):
+            different = await roles.copy_roles(here, theirs, memory.roles, self._privileged_role)
+            await roles.drop_roles(here, theirs, memory.roles, self._privileged_role)
+            memory.roles = theirs.names
+        return f"roles or the database's properties differ from the source's even after: {some(different)}" * bool(different)
+
+    async def _copy_tables(self, subscription: Subscription) -> bool:
+        """Whether all are copied."""
         copied = await subscription.tables()
-        if not new and copied == dict.fromkeys(self.tables, True):
+        if copied == dict.fromkeys(self.tables, True):
             return True
-        await subscription.suspend_constraints(memory)
-        if new:
-            await subscription.alter("REFRESH PUBLICATION")
-            if copied:  # a running worker goes on applying older WAL to a table that has left the subscription
-                await subscription.stop_worker()
-            await subscription.empty(new, memory)
-            await subscription.alter("ENABLE")
+        await subscription.suspend_constraints(self.memory)
+        if copied.keys() != self.tables.keys():
             async with self.source() as source:
+                new = [name for name, table in self.tables.items() if not table.published]
                 await publication.alter(source, self._order.slot, "ADD", new)
-        if new or copied.keys() != self.tables.keys():
             await subscription.alter("REFRESH PUBLICATION")
         self._report.total_bytes = sum(table.size for table in self.tables.values())
         self._report.copied_bytes = sum(table.size for name, table in self.tables.items() if copied.get(name))
         return False
 
-    async def _catch_up(self, subscription: Subscription, memory: Memory, lsn: int, patience_s: float) -> str:
+    async def _complete(self, subscription: Subscription, schema: _Schema) -> None:
+        if not (memory := self.memory).published:
+            await subscription.resume_constraints(memory)
+            memory.published, memory.own_schema = schema.published, await self._own_schema(subscription.session)
+
+    async def _is_stuck(self, subscription: Subscription, lsn: int) -> bool:
+        """Whether the apply worker fails. It has no process between two attempts."""
+        if not (self.memory.published and await subscription.is_enabled()):
+            return False
+        await self._catch_up(subscription, lsn, SYNC_PATIENCE_S)
+        return self._applied_lsn < lsn and (self._failure is not None or not (await subscription.applied())[1])
+
+    async def _catch_up(self, subscription: Subscription, lsn: int, patience_s: float) -> str:
         """Wait until the WAL up to there is applied; why the workers fail."""
         until = time.monotonic() + patience_s
         while True:
             applied, pid = await subscription.applied()
-            self.progress.arrived(max(self.progress.arrived_lsn, applied))
-            if self.progress.arrived_lsn >= lsn or time.monotonic() >= until:
+            self._applied_lsn = max(self._applied_lsn, applied)
+            if self._applied_lsn >= lsn or time.monotonic() >= until:
                 break
             await asyncio.sleep(_POLL_S)
         if failure := await subscription.take_failure():
             self._failure = failure, lsn
         if failure or pid:
             self._had_worker_at = time.monotonic()
-        memory.stuck_lsn = -1
         if self._failure is not None:
             failure, then = self._failure
             if (await subscription.tables()).get(failure.copied_table) is False:
-                return f"{failure.text}. If the table has rows here, a retry empties it"
-            if not failure.copied_table and self.progress.arrived_lsn < then:
-                memory.stuck_lsn = self.progress.arrived_lsn
+                return failure.text
+            if not failure.copied_table and self._applied_lsn < then:
                 return f"{failure.text}. {_RETRY}"
         self._failure = None
         return _NO_WORKER if time.monotonic() > self._had_worker_at + _NO_WORKER_S else ""
 
-    async def _copy_unreplicated(
-        self, subscription: Subscription, memory: Memory, theirs: _Source, waits: bool, *, refreshes: bool
-    ) -> None:
-        """Sequences are read after the rows have arrived, so that they are not behind those."""
-        if waits:
-            memory.sequences_lsn = "".join(await column(subscription.session, LAST_COMMIT))
+    async def copy_unreplicated(self, subscription: Subscription, depth: Depth) -> None:
         async with self.source() as source:
-            await theirs.dump.scope.apply(source)
-            sequences, empty_views = await publication.read_sequences(source), await column(source, EMPTY_VIEWS)
-        await subscription.set_sequences(sequences, memory, commits=waits)
-        await subscription.remember(memory)
-        if refreshes:
-            await subscription.refresh_views(but=empty_views)
+            await self._theirs.last.scope.apply(source)
+            await self.unreplicated.copy(source, subscription, depth)
+
+    async def _verify(self, subscription: Subscription, *, waits: bool) -> str:
+        """Add what is not replicated, and move ``verified_lsn``; why it cannot.
+
+        Each step reads the source after the rows have arrived, so that sequences and large objects are not behind those.
+        """
+        here, memory, applied = subscription.session, self.memory, self._applied_lsn
+        if self.unreplicated.turn.locked() and not waits:  # a cutover or a comparison is at that work
+            return ""
+        if waits:
+            memory.sequences_lsn = "".join(await column(here, LAST_COMMIT))
+        async with self.source() as source:
+            await self._theirs.last.scope.apply(source)
+            await subscription.set_sequences(await publication.read_sequences(source), memory, commits=waits)
+            try:
+                await self.unreplicated.copy(source, subscription, "cheap" if waits else "changed")
+            except NeonError as error:
+                return str(error)
+        xid, end_lsn = await column(here, _NEXT_XID), await subscription.end_lsn()
+        if waits or xid != self._verified_xid:
+            async with self.source() as source:
+                if await publication.may_hide_ddl(source):
+                    return "a transaction with DDL is open at the source, which may be waiting for a synchronous standby"
+                schema = await self._read_schema(source)
+            if reason := self._why_outdated(schema):
+                await self.give_up(subscription, reason)
+                return reason
+            # This commit also makes the WAL before it durable, so the LSN never comes to mean other rows.
+            await subscription.remember(replace(memory, verified_lsn=end_lsn))
+            memory.verified_lsn = end_lsn
+            self._verified_xid = [str(int(xid[0]) + 1)]  # any other transaction since makes the next round verify again
+        self.progress.arrived(applied)
+        return ""

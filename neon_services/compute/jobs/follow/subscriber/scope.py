@@ -12,12 +12,10 @@ from neon_services.source.sessions import Session, column, rows
 _PROVIDERS = {
     "supabase_auth_admin": Exclusions(
         [
-            "storage",
             "realtime",
             "_realtime",
             "_analytics",
             "_supavisor",
-            "vault",
             "graphql",
             "graphql_public",
             "pgbouncer",
@@ -25,8 +23,7 @@ _PROVIDERS = {
             "net",
             "supabase_functions",
         ],
-        ["auth.*"],  # its functions stay, because policies call auth.uid()
-        ["supabase_vault", "pg_graphql", "pgsodium", "pg_net", "pgjwt"],
+        extensions=["supabase_vault", "pg_graphql", "pgsodium", "pg_net", "pgjwt"],
     ),
     "rds_superuser": Exclusions(extensions=["aws_*", "rds_*", "apg_*", "aurora_*", "log_fdw", "pg_transport"]),
     "cloudsqlsuperuser": Exclusions(["google_vacuum_mgmt"], extensions=["google_*"]),
@@ -34,13 +31,16 @@ _PROVIDERS = {
     "azure_pg_admin": Exclusions(["pg_catalog"], extensions=["azure", "azure_*", "pgaadauth", "pg_qs", "pgms_*"]),
     "neon_superuser": Exclusions(["neon", "neon_migration"], extensions=["neon", "neon_utils", "pg_session_jwt"]),
 }
-#: It exists in only one database of a server, and its jobs must not run twice.
-_OF_ALL_PROVIDERS = Exclusions(extensions=["pg_cron"])
+#: These have the customer's data, which only the customer may leave behind. The functions of auth stay for the policies.
+_OF_CUSTOMERS = {"supabase_auth_admin": Exclusions(["storage", "vault"], ["auth.*"])}
+#: It exists in only one database of a server, and has the customer's jobs.
+_OF_ALL_CUSTOMERS = Exclusions(extensions=["pg_cron"])
 _NAMED = """
 SELECT 'schema' AS kind, tableoid AS class, oid, nspname::text AS name FROM pg_namespace WHERE nspname ~ %s
 UNION ALL SELECT 'table', c.tableoid, c.oid, nspname || '.' || relname
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-    WHERE c.oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND nspname || '.' || relname ~ %s
+    WHERE (c.oid >= 16384 OR c.oid = 'pg_largeobject'::regclass) AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
+    AND nspname || '.' || relname ~ %s
 UNION ALL SELECT 'extension', tableoid, oid, extname FROM pg_extension WHERE extname ~ %s
 """
 #: The named objects with their contents and parts, and then the other objects that need one of those.
@@ -143,6 +143,23 @@ async def excluded_names(session: Session, exclusions: Exclusions) -> list[str]:
     ]
 
 
+async def _require_names(session: Session, wish: Exclusions, needed: list[Exclusions]) -> None:
+    """Raises NeonError if the source has one of these objects, and the wish does not exclude it."""
+    excluded, missing = set(await rows(session, _NAMED, *_patterns(wish))), []
+    for part in needed:
+        for place, (kind, names) in enumerate(
+            (("schema", part.schemas), ("table", part.tables), ("extension", part.extensions))
+        ):
+            for name in names:
+                patterns = [name_pattern([name] if other == place else []) for other in range(3)]
+                found = set(await rows(session, _NAMED, *patterns)) - excluded
+                if any(kind != "table" or full.partition(".")[0] not in wish.schemas for *_, full in found):
+                    missing.append(f"--exclude-{kind} '{name}'")
+    if missing:
+        fix = f"leave them behind with {' '.join(missing)}, or copy them with --include-provider"
+        raise NeonError(f"the managed service keeps some of your data in objects of its own: {fix}")
+
+
 async def complete(session: Session, wish: Exclusions) -> Exclusions:
     """With the provider's own objects. Raises NeonError for a name that matches nothing, which is probably mistyped."""
     for place, (kind, names) in enumerate((("schema", wish.schemas), ("table", wish.tables), ("extension", wish.extensions))):
@@ -152,7 +169,10 @@ async def complete(session: Session, wish: Exclusions) -> Exclusions:
                 form = "SCHEMA.TABLE" if kind == "table" else "its name"
                 raise NeonError(f"the source has no {kind} {name!r} to exclude: give {form}, without quotes")
     roles = await column(session, "SELECT rolname FROM pg_roles WHERE rolname = ANY(%s) ORDER BY 1", list(_PROVIDERS))
-    parts = [wish, *map(_PROVIDERS.__getitem__, roles), _OF_ALL_PROVIDERS] if roles and wish.of_provider else [wish]
+    parts = [wish]
+    if roles and wish.of_provider:
+        await _require_names(session, wish, [_OF_ALL_CUSTOMERS, *filter(None, map(_OF_CUSTOMERS.get, roles))])
+        parts += map(_PROVIDERS.__getitem__, roles)
     return Exclusions(
         [name for part in parts for name in part.schemas],
         [name for part in parts for name in part.tables],

@@ -2,9 +2,8 @@
 
 import asyncio
 import contextlib
-import logging
 import re
-from collections.abc import AsyncIterator, Container, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,8 +20,6 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import parse_lsn
 from neon_services.protocols.follow import SUBSCRIPTION
 from neon_services.source.sessions import Session, column, one_line, rows
-
-log = logging.getLogger(__name__)
 
 _ERROR_FILE = "neon.apply_error"  # see postgres_ext/neon/subscriber.c
 _TABLES = f"""
@@ -52,7 +49,6 @@ WHERE contype = 'c' AND relispartition AND own.convalidated AND NOT own.conisloc
 """
 _STOP_S, _POLL_S = 600, 0.05
 _GONE = "the subscription was dropped"
-EMPTY_VIEWS = "SELECT oid::regclass::text FROM pg_class WHERE NOT relispopulated ORDER BY oid"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,12 +80,12 @@ class Subscription:
         return found[0]
 
     @contextlib.asynccontextmanager
-    async def changing(self, memory: Memory) -> AsyncIterator[None]:
+    async def changing(self, memory: Memory | None = None) -> AsyncIterator[None]:
         """A transaction that also stores the memory. None can follow a cutover, after which the data are the user's."""
         async with self.session.transaction():
             await self._row(f"SELECT 1 {OUR_SUBSCRIPTION} AND subslotname IS NOT NULL FOR SHARE")
             yield
-            if memory != await self.recall():
+            if memory is not None and memory != await self.recall():
                 text = sql.Literal(msgspec.json.encode(memory).decode())
                 await execute(self.session, "COMMENT ON SUBSCRIPTION {} IS {}", SUBSCRIPTION, text)
 
@@ -117,11 +113,24 @@ class Subscription:
         (found,) = await self._row(f"SELECT to_jsonb(s) {OUR_SUBSCRIPTION}")
         if found["subconninfo"] != conninfo:
             await self.alter("CONNECTION {}", conninfo)
+            (self.pgdata / _ERROR_FILE).unlink(missing_ok=True)  # the old one may name the files of another compute
         if found.get("subrunasowner") is False:  # from 16 on a table's owner would write, whom its policies can refuse
             await self.alter("SET (run_as_owner)")
         if found["subenabled"] != enabled:
             (self.pgdata / _ERROR_FILE).unlink(missing_ok=True)  # its cause may be gone
             await self.alter("ENABLE" if enabled else "DISABLE")
+
+    async def is_enabled(self) -> bool:
+        return bool((await self._row(f"SELECT subenabled {OUR_SUBSCRIPTION}"))[0])
+
+    async def end_lsn(self) -> int:
+        """Of this side's WAL."""
+        return parse_lsn((await self._row("SELECT pg_current_wal_insert_lsn()::text"))[0])
+
+    async def drop(self) -> None:
+        """It must be disabled. The slot stays."""
+        await self.alter("SET (slot_name = NONE)")
+        await execute(self.session, "DROP SUBSCRIPTION {}", SUBSCRIPTION)
 
     async def stop_worker(self) -> None:
         await self.alter("DISABLE")
@@ -162,26 +171,9 @@ class Subscription:
             await run_held_back(self.session, memory.constraints)
             memory.constraints = []
 
-    async def empty(self, tables: Iterable[str], memory: Memory) -> None:
-        """The session is a replica's, so no trigger or foreign key acts. TRUNCATE would refuse a referenced table."""
-        for name in tables:
-            if await column(self.session, f"SELECT 1 FROM ONLY {name} LIMIT 1"):
-                async with self.changing(memory):
-                    await self.session.execute(f"DELETE FROM ONLY {name}".encode())
-
     async def set_sequences(self, theirs: Mapping[str, tuple[int, bool]], memory: Memory, *, commits: bool) -> None:
         """With ``commits``, also what the subscription has applied is at the safekeepers afterwards."""
         ours = await read_sequences(self.session)
-        if (changed := [(name, *values) for name, values in theirs.items() if ours.get(name) != values]) or commits:
+        if (changed := [(name, *values) for name, values in theirs.items() if ours.get(name, values) != values]) or commits:
             async with self.changing(memory), self.session.cursor() as cursor:  # its row lock makes the commit synchronous
                 await cursor.executemany("SELECT setval(%s::regclass, %s::int8, %s)", changed)
-
-    async def refresh_views(self, but: Container[str]) -> None:
-        """One can need another, so this repeats while it gets further. The check of a cutover names those that stay empty."""
-        tried: list[str] = []
-        while (empty := [name for name in await column(self.session, EMPTY_VIEWS) if name not in but]) != tried:
-            for name in (tried := empty):
-                try:
-                    await self.session.execute(f"REFRESH MATERIALIZED VIEW {name}".encode())
-                except psycopg.Error as error:
-                    log.warning("the materialized view %s is still empty: %s", name, one_line(error))

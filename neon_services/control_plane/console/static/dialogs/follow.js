@@ -117,7 +117,7 @@ function compareRows(context) {
   const content = [
     h("p", "This reads every table on both sides, as of one moment. The source can take writes meanwhile."),
     field("MiB a second", input("rate", { type: "number", min: 0, max: 1024, value: "0" }), "0 is no limit."),
-    checkbox("recopy", "First copy the tables again that differed last time"),
+    checkbox("recopy", "Make a fresh copy instead, if tables differed last time"),
   ];
   ask("Compare rows", content, "Compare", async (/** @type {Values} */ { rate, recopy }) => {
     await change("POST", `${context.projectPath}/follow/verify`, { max_rate_mb: Number(rate), recopy: Boolean(recopy) });
