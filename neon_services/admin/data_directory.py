@@ -9,14 +9,14 @@ import pwd
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import IO
 
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.protocols.aux_files import ORIGIN, ORIGINS_FILE
-from neon_services.protocols.follow import SUPERUSER_FILE
+from neon_services.protocols.follow import SUPERUSER_FILE, changes_answers
 from neon_services.wal.control_data import ControlFile
 
 #: ALTER SYSTEM may name libraries of the compute's host, or the branch's WAL archive.
@@ -42,8 +42,8 @@ def _user(name: str | None) -> pwd.struct_passwd:
 
 
 @contextlib.contextmanager
-def unpacking(directory: Path, owner: str | None) -> Iterator[IO[bytes]]:
-    """A stream for the tar of a fullbackup. Raises ConfigError, NeonError, OSError."""
+def unpacking(directory: Path, owner: str | None, settings: Mapping[str, str]) -> Iterator[IO[bytes]]:
+    """A stream for the tar of a fullbackup, whose endpoint has these settings. Raises ConfigError, NeonError, OSError."""
     user, directory = _user(owner), directory.absolute()
     if os.path.lexists(directory):
         raise ConfigError(f"{directory} exists already: name a new directory")
@@ -60,7 +60,7 @@ def unpacking(directory: Path, owner: str | None) -> Iterator[IO[bytes]]:
             if tar.returncode:
                 errors.seek(0)
                 raise NeonError(f"cannot write {directory}: {errors.readline().decode(errors='replace').strip()}")
-        _configure(data, user.pw_name)
+        _configure(data, user.pw_name, settings)
         for path in (*data.rglob("*"), data):
             os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
             _sync(path)
@@ -86,12 +86,21 @@ def configuration(control: ControlFile, major: int, origins_bytes: int, owner: s
     }
 
 
-def _configure(data: Path, owner: str) -> None:
+def _configure(data: Path, owner: str, settings: Mapping[str, str]) -> None:
     control = ControlFile.parse((data / "global/pg_control").read_bytes())
     major, origins = int((data / "PG_VERSION").read_text()), data / ORIGINS_FILE
     stand_in = (data / SUPERUSER_FILE).read_bytes() if (data / SUPERUSER_FILE).exists() else b""
     for name, text in configuration(control, major, origins.stat().st_size if origins.exists() else 0, owner, stand_in).items():
         (data / name).write_text(text)
+    quoted = {name: value.replace("\\", "\\\\").replace("'", "''") for name, value in settings.items()}
+    lines = [f"{name} = '{value}'".encode() for name, value in quoted.items()] + (data / ALTER_SYSTEM_FILE).read_bytes().split(
+        b"\n"
+    )
+    with (data / "postgresql.conf").open("ab") as file:
+        for line in lines:
+            name = line.partition(b" = ")[0].decode(errors="replace").lower()
+            if changes_answers(name) and not name.startswith(("max_", "#")):  # the control file has what the data need
+                file.write(line + b"\n")
     (data / ALTER_SYSTEM_FILE).rename(data / ALTER_SYSTEM_SET_ASIDE)
     for slot in (data / "pg_replslot").iterdir():  # their WAL is not in the export
         shutil.rmtree(slot)

@@ -183,7 +183,7 @@ def make_parser() -> argparse.ArgumentParser:
         lambda c, _: repair.recover(c),
     )
 
-    command("import", "create a timeline from the base backup on standard input", _import, "tenant")
+    _add_consent_options(command("import", "create a timeline from the base backup on standard input", _import, "tenant"))
     sub = command("import-project", "copy a running Postgres into a new project, or follow it", _import_project)
     sub.add_argument("name", metavar="NAME", help="name of the new project")
     _add_source_options(sub, is_new=True)
@@ -260,7 +260,7 @@ def _add_programs(command: Callable[..., argparse.ArgumentParser], commands: Any
 def _import(cluster: Cluster, arguments: argparse.Namespace) -> Result:
     if arguments.local or arguments.data:
         raise ConfigError("only site.yml can put an imported timeline into service: with neon-local, use pg_dump and psql")
-    return transfer.import_backup(cluster, arguments.tenant, sys.stdin.buffer)
+    return transfer.import_backup(cluster, arguments.tenant, sys.stdin.buffer, _consent(arguments))
 
 
 def _add_source_options(parser: argparse.ArgumentParser, *, is_new: bool) -> None:
@@ -276,11 +276,15 @@ def _add_source_options(parser: argparse.ArgumentParser, *, is_new: bool) -> Non
     parser.add_argument("--sslmode", help=f"libpq's sslmode{default('require, and prefer on loopback')}")
     parser.add_argument("--sslrootcert", metavar="FILE", help="certificate of the source's CA, or the word system")
     parser.add_argument("--password-stdin", action="store_true", help="read the role's password from standard input")
+    _add_consent_options(parser)
+
+
+def _add_consent_options(parser: argparse.ArgumentParser) -> None:
     text = "keep this role's password although the source's pg_hba.conf does not admit it; repeatable"
     parser.add_argument("--allow-login", action="append", metavar="ROLE", help=text)
     text = "leave the rows of this unlogged table behind; * stands for any text; repeatable"
     parser.add_argument("--discard-unlogged", action="append", metavar="DATABASE.SCHEMA.NAME", help=text)
-    text = "accept other collation versions than the source's, and rebuild the affected indexes at the first start"
+    text = "accept other collation versions than the source's, and rebuild the affected indexes"
     parser.add_argument("--rebuild-indexes", action="store_true", help=text)
 
 

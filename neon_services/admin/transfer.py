@@ -5,6 +5,7 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import IO, BinaryIO
+from urllib.parse import quote
 
 from neon_services.admin.client import RequestFailed
 from neon_services.admin.cluster import PAGESERVER, Cluster
@@ -20,15 +21,17 @@ from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.protocols import pgclient
 
 
-def import_backup(cluster: Cluster, name: str, backup: BinaryIO) -> Result:
+def import_backup(cluster: Cluster, name: str, backup: BinaryIO, consent: Mapping[str, object]) -> Result:
     if backup.isatty():
         raise ConfigError(
             "import reads a base backup from its standard input: pipe pg_basebackup into it (docs/use/import-export.md)"
         )
     tenant = cluster.tenant(name)
     pageserver = cluster.node(PAGESERVER, tenant.pageserver)
-    path = f"/v1/tenant/{tenant.id}/timeline/{TimelineId.generate()}/import_basebackup"
+    path = f"/v1/tenant/{tenant.id}/timeline/{TimelineId.generate()}/import_basebackup?consent={quote(json.dumps(consent))}"
     made = json.loads(cluster.client.send(Scope.PAGESERVER_API, "PUT", pageserver.http, path, backup, timeout_s=None))
+    for warning in made.get("warnings", ()):
+        Progress().step(f"warning: {printable(warning)}")
     row = {"tenant": tenant.id, "timeline": made["timeline_id"], "pg_version": made["pg_version"]}
     return Result([row], "Add the timeline to its tenant in neon_tenants, and run site.yml.")
 
@@ -60,7 +63,9 @@ def import_project(cluster: Cluster, name: str, login: Mapping[str, str], consen
 
 def export_directory(cluster: Cluster, name: str, lsn: Lsn | None, directory: Path, owner: str | None) -> Result:
     progress = Progress()
-    with unpacking(directory, owner) as target:
+    _, timeline = cluster.timeline(name)
+    settings = cluster.report(f"/control/v1/timeline/{timeline.id}/settings") or {}
+    with unpacking(directory, owner, settings) as target:
         export(cluster, name, lsn, target, progress)
         progress.end()
     major = int((directory / "PG_VERSION").read_text())

@@ -17,12 +17,14 @@ from neon_services.control_plane.api.catalog import add_database, add_role
 from neon_services.control_plane.api.follow.follow import CutoverBody, FollowBody, FollowWork, SourceChange
 from neon_services.control_plane.api.imports import add_imported_project, check_computes, check_source, free_owner_name
 from neon_services.control_plane.api.services import Services
+from neon_services.control_plane.api.settings import apply_settings, defaults_of
 from neon_services.control_plane.nodes.attachments import Attachments, pageserver_url
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.state.catalogs import SYSTEM_DATABASES, catalog_of
+from neon_services.control_plane.state.configuration import settings_of
 from neon_services.control_plane.state.drafts import make_draft
 from neon_services.control_plane.state.ids import new_id
-from neon_services.control_plane.state.model import Branch, Missing, Project, Refused, State
+from neon_services.control_plane.state.model import Branch, Endpoint, Missing, Project, Refused, State
 from neon_services.control_plane.state.passwords import take_over
 from neon_services.control_plane.state.placement import NoRoom, choose_pageserver
 from neon_services.ground.auth import Scope
@@ -30,7 +32,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, json_response, read_json_object
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.protocols.catalogs import StoredCatalog
-from neon_services.protocols.follow import Collation, Consent, Login, Logins, Order, Survey, Verify
+from neon_services.protocols.follow import Collation, Consent, Login, Logins, Order, Survey, Verify, changes_answers
 
 _FILLING_GENERATION = 1
 
@@ -54,7 +56,7 @@ class Import(msgspec.Struct):
 
 
 class ImportApi:
-    """The routes below ``/control/v1/import`` and ``/control/v1/follow``."""
+    """The routes below ``/control/v1/import`` and ``/control/v1/follow``, and one for an export."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -71,6 +73,7 @@ class ImportApi:
             web.post("/control/v1/import/begin", _handler(self.begin)),
             web.post("/control/v1/import/finish", _handler(self.finish)),
             web.post("/control/v1/import/discard", _handler(self.discard)),
+            web.get("/control/v1/timeline/{timeline}/settings", _handler(self.settings, dict)),
             web.post("/control/v1/follow", _handler(follow.create, FollowBody)),
             web.get("/control/v1/follow/{project}", _handler(status, dict)),
             web.patch("/control/v1/follow/{project}", _handler(follow.update, SourceChange)),
@@ -141,6 +144,15 @@ class ImportApi:
             problems.append(f"project {project_id} is imported, but its endpoint has not started: {error}")
         uri = services.front.uri(endpoint_id, owner, password, wish.database)
         return {"project_id": project_id, "uri": uri, "problems": problems}
+
+    async def settings(self, timeline: str, _: object) -> dict[str, str]:
+        """Those of a branch's primary that change answers, for an export."""
+        for _id, project in (await self._services.log.read()).peek():
+            for branch_id in (i for i, branch in project.branches.items() if branch.timeline == timeline):
+                apply_settings(new := Endpoint(branch_id, "", 0, 0), defaults_of(project))
+                found = settings_of(project, project.endpoints.get(project.primary_of(branch_id) or "", new))
+                return {name: value for name, value in found.items() if changes_answers(name)}
+        return {}
 
     async def discard(self, wish: Import) -> None:
         """Have the tenant deleted in the background, unless it has become a project."""

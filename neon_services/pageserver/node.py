@@ -54,6 +54,7 @@ from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.settings import Settings
 from neon_services.pageserver.tenants.bootstrap import Templates, bootstrap_timeline
 from neon_services.pageserver.tenants.first_copy import import_first_copy
+from neon_services.pageserver.tenants.import_checks import BackupChecks
 from neon_services.pageserver.tenants.import_cluster import import_basebackup
 from neon_services.pageserver.tenants.major_upgrade import import_upgrade
 from neon_services.pageserver.tenants.manager import TenantManager
@@ -301,10 +302,12 @@ class PageserverNode:
                 templates=self._templates,
             )
 
-    async def import_basebackup(self, content: AsyncIterator[bytes], make: TimelineFactory) -> Timeline:
+    async def import_basebackup(
+        self, content: AsyncIterator[bytes], checks: BackupChecks | None, make: TimelineFactory
+    ) -> Timeline:
         """Let Postgres recover a backup, and import what it has then."""
         work_dir = self.settings.workdir / "initdb"
-        return await import_basebackup(content, pg_bin_dir=self._pg_bin_dir, work_dir=work_dir, make=make)
+        return await import_basebackup(content, pg_bin_dir=self._pg_bin_dir, work_dir=work_dir, make=make, checks=checks)
 
     async def _upgrade(
         self, timeline_id: TimelineId, ancestor: Timeline, lsn: Lsn, major: int, messages: AsyncIterator[bytes]

@@ -41,6 +41,18 @@ SOURCE_SETTINGS = [
     *("gin_fuzzy_search_limit", "synchronize_seqscans", "check_function_bodies", "cron.timezone"),
     *("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"),
 ]
+#: These prefixes configure our own library, the logs or a managed service, and not the queries.
+_OF_OPERATION = (
+    "neon.",
+    "neon_import.",
+    "auto_explain.",
+    "pg_stat_statements.",
+    "pgaudit.",
+    "cron.",
+    "rds.",
+    "cloudsql.",
+    "azure.",
+)
 #: What lets a role without superuser rights read the source's configuration.
 SOURCE_GRANT = (
     "GRANT SELECT ON pg_hba_file_rules, pg_file_settings TO ROLE; "
@@ -69,6 +81,11 @@ def default_sslmode(hosts: str) -> SslMode:
             return host == "localhost" or host.startswith("/")
 
     return "prefer" if all(is_local(host.strip()) for host in hosts.split(",")) else "require"
+
+
+def changes_answers(setting: str) -> bool:
+    """Whether a copy of a server must have this setting of it. The name is in lower case."""
+    return setting in SOURCE_SETTINGS or ("." in setting and not setting.startswith(_OF_OPERATION))
 
 
 def name_pattern(names: list[str]) -> str:

@@ -17,7 +17,7 @@ SELECT name, collprovider::text, coalesce(to_jsonb(c) ->> 'colllocale', to_jsonb
     stored, actual FROM versions JOIN pg_collation c ON c.oid = coll WHERE coll <> 100
 """
 #: A sequence goes with the unlogged table that owns it. A standby has no files of unlogged relations.
-_UNLOGGED = """
+UNLOGGED = """
 SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relpersistence = 'u' AND CASE relkind
     WHEN 'r' THEN %s OR pg_is_in_recovery() OR pg_relation_size(c.oid) > 0
@@ -40,7 +40,7 @@ async def read_databases(login: Mapping[str, str], *, with_empty: bool) -> tuple
         try:
             if is_open:
                 async with connect({**login, "dbname": database}) as session:
-                    unlogged += (f"{database}.{name}" for name in await column(session, _UNLOGGED, with_empty))
+                    unlogged += (f"{database}.{name}" for name in await column(session, UNLOGGED, with_empty))
                     found += await rows(session, _COLLATIONS)
         except SourceError:
             async with connect(login):  # this fails if the cause is the server's shutdown

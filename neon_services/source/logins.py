@@ -7,6 +7,7 @@ import ipaddress
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from neon_services.protocols.follow import Logins
 from neon_services.source.sessions import Session, column, rows
@@ -18,12 +19,12 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 _BY_PASSWORD = ("scram-sha-256", "md5", "password", "trust")
 _EVERYWHERE = [ipaddress.ip_network("0.0.0.0/0"), ipaddress.ip_network("::/0")]
 _LOOPBACK = [ipaddress.ip_network("127.0.0.0/8"), ipaddress.ip_network("::1")]
-_RULES = """
+RULES = """
 SELECT type, database, user_name, address, netmask, auth_method, coalesce(options, '{}'), error IS NOT NULL
 FROM pg_hba_file_rules WHERE type IS DISTINCT FROM 'local'
 """
 #: For pg_hba.conf, a superuser is a member only of the roles that were granted to it.
-_ROLES = """
+ROLES = """
 WITH RECURSIVE member_of(member, role) AS (
     SELECT oid, oid FROM pg_roles WHERE rolcanlogin
     UNION SELECT member_of.member, roleid FROM member_of JOIN pg_auth_members m ON m.member = role)
@@ -97,14 +98,17 @@ def _admits(rules: Sequence[Rule], clients: list[Network]) -> bool:
 
 
 async def read_logins(session: Session) -> Logins:
+    may_read = all(await column(session, MAY_READ, "pg_hba_file_rules", "pg_hba_file_rules()"))
+    (own,) = await column(session, "SELECT coalesce(host(inet_client_addr()), '127.0.0.1')")
+    return judge_logins(await rows(session, ROLES), await rows(session, RULES) if may_read else None, own)
+
+
+def judge_logins(roles: Sequence[Sequence[Any]], lines: Sequence[Sequence[Any]] | None, own: str) -> Logins:
     """A role counts as admitted if it gets into all of the users' databases to which it may connect.
 
-    A server that admits no other host is judged for the local address from which this session comes.
+    A server that admits no other host is judged for the local address ``own``.
     """
-    roles = await rows(session, _ROLES)
-    may_read = all(await column(session, MAY_READ, "pg_hba_file_rules", "pg_hba_file_rules()"))
-    lines = await rows(session, _RULES) if may_read else []
-    if not may_read or any(kind is None for kind, *_ in lines):  # the server ignores a file with a line that it cannot parse
+    if lines is None or any(kind is None for kind, *_ in lines):  # the server ignores a file with a line that it cannot parse
         return Logins([], [name for name, *_ in roles], [name for name, is_special, *_ in roles if not is_special], False)
     rules = []
     for kind, databases, users, address, netmask, method, options, never_matches in lines:
@@ -114,7 +118,6 @@ async def read_logins(session: Session) -> Logins:
         rules.append(Rule(kind, databases, users, _networks(address, netmask, admits=admits), admits))
     clients = _without(_EVERYWHERE, _LOOPBACK)
     if not any(rule.admits and rule.databases != ["replication"] and _without([*rule.networks], _LOOPBACK) for rule in rules):
-        (own,) = await column(session, "SELECT coalesce(host(inet_client_addr()), '127.0.0.1')")
         clients = [ipaddress.ip_network(own)]
     found, verdicts = Logins([], [], [], True), dict[tuple[int, ...], bool]()
     for name, _, groups, databases in roles:

@@ -1,14 +1,12 @@
 """The settings of a source's server that its data need, or that change the answers to queries."""
 
-from neon_services.protocols.follow import SOURCE_SETTINGS
+from neon_services.protocols.follow import SOURCE_SETTINGS, changes_answers
 from neon_services.source.sessions import Session, column, rows
 
 MAY_READ = "SELECT has_table_privilege(%s, 'SELECT') AND has_function_privilege(%s, 'EXECUTE')"
 _OF_THE_SERVER = ("configuration file", "command line", "environment variable")
 #: A compute has other defaults for these than a server without a configuration file.
 _ALSO_BY_DEFAULT = ("timezone", "default_text_search_config")
-#: These prefixes configure our own library, the logs or a managed service, and not the queries.
-_OF_OPERATION = ("neon.", "auto_explain.", "pg_stat_statements.", "pgaudit.", "cron.", "rds.", "cloudsql.", "azure.")
 #: The query has no operator or function, because it runs under the search_path of the server's configuration.
 _LIVE = "SET LOCAL search_path TO DEFAULT", "SELECT name, setting, source, context FROM pg_catalog.pg_settings"
 _IN_FILES = "SELECT lower(name), setting FROM pg_file_settings WHERE error IS NULL ORDER BY seqno"
@@ -46,8 +44,4 @@ async def read_settings(session: Session) -> dict[str, str]:
             found.pop(name, None)
         if "." in name and context not in ("user", "superuser") and name not in SOURCE_SETTINGS:
             found.pop(name, None)
-    return {
-        name: value
-        for name, value in sorted(found.items())
-        if name in SOURCE_SETTINGS or ("." in name and not name.startswith(_OF_OPERATION))
-    }
+    return {name: value for name, value in sorted(found.items()) if changes_answers(name)}

@@ -1,6 +1,5 @@
 """What the two ways in share: a copy of an outside Postgres, and following one."""
 
-import re
 import time
 from collections.abc import Collection
 
@@ -13,7 +12,8 @@ from neon_services.control_plane.state.limits import is_harmless
 from neon_services.control_plane.state.model import Branch, Project, Refused, State, Timeline
 from neon_services.control_plane.state.placement import choose_safekeepers
 from neon_services.protocols.collations import REBUILD_SETTING
-from neon_services.protocols.follow import SOURCE_GRANT, Consent, Logins, Survey, name_pattern
+from neon_services.protocols.follow import Consent, Logins, Survey
+from neon_services.source.consent import judge_source
 
 _OWNER = "neondb_owner"
 
@@ -47,53 +47,12 @@ async def check_computes(services: Services, state: State, major: int, locales: 
         raise Refused(422, f"a compute does not start with the source's settings: {reason}")
 
 
-def _some(names: Collection[str], most: int = 20) -> str:
-    return ", ".join(sorted(names)[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
-
-
-def judge_source(logins: Logins | None, survey: Survey | None, consent: Consent) -> tuple[str, list[str]]:
-    """What a copy of a whole server would lose without the operator's consent, and the warnings."""
-    logins, survey, refusals, warnings = logins or Logins([], [], [], True), survey or Survey(), [], []
-    if logins.undecided and not consent.allow_login:
-        refusals.append(
-            f"the source's pg_hba.conf has an error or cannot be read, so it is unknown whether {_some(logins.undecided)} "
-            f"may log in over the network: run `{SOURCE_GRANT}` there, or name each role that may with --allow-login"
-        )
-    elif barred := set(logins.barred) - set(consent.allow_login):
-        cause = "does not admit them over the network to all of their databases" if logins.is_read else "cannot be read"
-        warnings.append(
-            f"these roles lose their passwords, because the source's pg_hba.conf {cause}: {_some(barred)}. "
-            "--allow-login keeps a role's password, and a reset through the API gives it a new one"
-        )
-    if not logins.is_read:
-        warnings.append(
-            f"the role cannot read the configuration files, so a custom setting may be missed: run `{SOURCE_GRANT}`"
-        )
-    discarded = re.compile(name_pattern(consent.discard_unlogged), re.DOTALL)
-    if lost := [name for name in survey.unlogged if not discarded.fullmatch(name)]:
-        unknown = ". DATABASE.* is a database to which the role cannot log in" * any(name.endswith(".*") for name in lost)
-        refusals.append(
-            f"a base backup lacks the contents of the unlogged tables and sequences {_some(lost)}: make them LOGGED at the "
-            f"source, or name each with --discard-unlogged{unknown}"
-        )
-    elif survey.unlogged:
-        warnings.append(f"unlogged tables will be empty: {_some(survey.unlogged)}")
-    if survey.mismatches:
-        cause = f"these collations have other versions on the compute hosts: {_some(survey.mismatches, 5)}"
-        effect = "their indexes are rebuilt at the first start, and queries on those tables wait until then"
-        if consent.rebuild_indexes:
-            warnings.append(f"{cause}; {effect}")
-        else:
-            refusals.append(f"{cause}. Queries would miss rows: accept with --rebuild-indexes that {effect}")
-    return "; ".join(refusals), warnings
-
-
 def check_source(logins: Logins | None, survey: Survey | None, consent: Consent) -> list[str]:
     """The warnings for a new project. Raises Refused."""
     if logins is None or survey is None:
         raise Refused(422, "neon-admin or a compute host runs an earlier release, which checks too little: finish the upgrade")
     if unknown := set(consent.allow_login) - {*logins.admitted, *logins.barred}:
-        raise Refused(422, f"the source has no role {_some(unknown)} with LOGIN: correct --allow-login")
+        raise Refused(422, f"the source has no role {min(unknown)} with LOGIN: correct --allow-login")
     refusal, warnings = judge_source(logins, survey, consent)
     if refusal:
         raise Refused(422, refusal)

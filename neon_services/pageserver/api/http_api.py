@@ -34,6 +34,7 @@ from neon_services.pageserver.layers.names import parse_layer_name
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import MissingKey, format_key, parse_key, split_key
 from neon_services.pageserver.location_config import LocationConf, check_tenant_conf
+from neon_services.pageserver.tenants.import_checks import BackupChecks
 from neon_services.pageserver.tenants.import_cluster import ImportRefused
 from neon_services.pageserver.tenants.manager import TenantManager
 from neon_services.pageserver.tenants.problems import problems_of
@@ -43,6 +44,7 @@ from neon_services.pageserver.tenants.timelines import TimelineFactory
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.differences import Journal
+from neon_services.protocols.follow import Consent
 from neon_services.protocols.health import Problem
 
 READ_WAIT_LSN_TIMEOUT_S = 10.0
@@ -59,7 +61,9 @@ class ApiServices(Protocol):
     async def keyspace(self, timeline: Timeline, lsn: Lsn) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
         """Key ranges ``[start, end)`` that exist at an LSN: (dense, sparse)."""
 
-    async def import_basebackup(self, content: AsyncIterator[bytes], make: TimelineFactory) -> Timeline:
+    async def import_basebackup(
+        self, content: AsyncIterator[bytes], checks: BackupChecks | None, make: TimelineFactory
+    ) -> Timeline:
         """Fill a new timeline with a base backup. Raises ImportRefused."""
 
 
@@ -304,15 +308,23 @@ class ManagementApi:
         return json_response(await self._info(timeline, request), 201)
 
     async def import_basebackup(self, request: web.Request) -> web.Response:
-        """The body is what ``pg_basebackup --format=tar --wal-method=fetch --pgdata=-`` writes."""
+        """The body is what ``pg_basebackup --format=tar --wal-method=fetch --pgdata=-`` writes.
+
+        With the parameter ``consent``, a ``Consent`` as JSON, the pageserver checks what the caller could not ask the source.
+        """
+        try:
+            consent = msgspec.json.decode(request.query.get("consent", "null"), type=Consent | None)
+        except msgspec.DecodeError as error:
+            raise ApiError(400, f"consent: {error}") from None
+        checks = None if consent is None else BackupChecks(consent)
         tenant = await self._tenant(request)
         timeline_id = TimelineId.parse(request.match_info["timeline"])
         try:
-            fill = partial(self._services.import_basebackup, request.content.iter_chunked(1 << 20))
+            fill = partial(self._services.import_basebackup, request.content.iter_chunked(1 << 20), checks)
             timeline = await tenant.import_timeline(timeline_id, fill)
         except ImportRefused as error:
             raise ApiError(400, str(error)) from error
-        return json_response(await self._info(timeline, request), 201)
+        return json_response(await self._info(timeline, request) | ({"warnings": checks.warnings} if checks else {}), 201)
 
     async def list_timelines(self, request: web.Request) -> web.Response:
         return json_response(await self._timeline_infos(request))

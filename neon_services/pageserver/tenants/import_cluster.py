@@ -24,6 +24,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import LONG_PAGE_HEADER, WAL_SEGMENT_SIZE, Lsn, format_lsn
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.pageserver.tenants.bootstrap import SUPERUSER, import_state, unprivileged_user
+from neon_services.pageserver.tenants.import_checks import BackupChecks
 from neon_services.pageserver.tenants.timelines import TimelineFactory
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal import framing
@@ -44,7 +45,12 @@ class ImportRefused(NeonError):
 
 
 async def import_basebackup(
-    content: AsyncIterator[bytes], *, pg_bin_dir: Callable[[int], Path], work_dir: Path, make: TimelineFactory
+    content: AsyncIterator[bytes],
+    *,
+    pg_bin_dir: Callable[[int], Path],
+    work_dir: Path,
+    make: TimelineFactory,
+    checks: BackupChecks | None = None,
 ) -> Timeline:
     """Unpack a base backup below ``work_dir``, recover it, and import it into the timeline that ``make`` makes.
 
@@ -62,7 +68,7 @@ async def import_basebackup(
         program = pg_bin_dir(major) / "postgres"
         if not program.is_file():
             raise ImportRefused(f"the backup is of Postgres {major}: install that on this pageserver's host ({program})")
-        await asyncio.to_thread(_recover, program, data, user)
+        await asyncio.to_thread(_recover, program, data, user, checks)
         control, record = own_checkpoint(ControlFile.parse((data / "global/pg_control").read_bytes()))
         lsn = control.checkpoint_lsn
         timeline = make(lsn, first_lsn=Lsn(lsn - IMPORT_LSNS), pg_version=major)
@@ -109,8 +115,10 @@ def _major(data: Path) -> int:
     return major
 
 
-def _recover(program: Path, data: Path, user: pwd.struct_passwd | None) -> None:
+def _recover(program: Path, data: Path, user: pwd.struct_passwd | None, checks: BackupChecks | None) -> None:
     """Let Postgres replay the WAL, add the role and the database that computes connect with, and shut down."""
+    if checks is not None:
+        checks.read_configuration(data)
     control = ControlFile.parse((data / "global/pg_control").read_bytes())
     for name in ("postgresql.auto.conf", "postmaster.pid", "standby.signal", "recovery.signal"):
         (data / name).unlink(missing_ok=True)
@@ -131,6 +139,10 @@ def _recover(program: Path, data: Path, user: pwd.struct_passwd | None) -> None:
     command = [str(program), "--single", "-D", str(data), *options, "template1"]
     if 'found = "has postgres"' not in _run_single_user(command, _MAKE_SUPERUSER, user):
         _run_single_user(command, "create database postgres\n", user)
+    # With ssl, pg_hba_file_rules takes the lines for TLS as valid.
+    plain = [*command[:-1], "-cssl=on", "--"]
+    if checks is not None and (refusal := checks.apply(data, lambda name, text: _run_single_user([*plain, name], text, user))):
+        raise ImportRefused(refusal)
 
 
 def _run_single_user(command: list[str], statements: str, user: pwd.struct_passwd | None) -> str:

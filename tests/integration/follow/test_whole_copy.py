@@ -4,13 +4,17 @@ The oracle is the source's own answer to the same query.
 """
 
 import json
+import subprocess
 
 import psycopg
 import pytest
 
+from neon_services.ground.auth import Scope
 from neon_services.protocols.follow import SOURCE_GRANT
 from tests.support.backup_support import admin_shell
+from tests.support.compute_fixture import Database
 from tests.support.follow_support import PASSWORD, Follows, Refusal
+from tests.support.masking_support import KEEP_THE_REST, ask_storage, copy, rule
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -126,6 +130,26 @@ def here(project, queries, branch=None):
     return answers(lambda: project.connect("root", branch, "shop", project.password("root", branch)), queries)
 
 
+def on_stock(stock, queries, user="app"):
+    subprocess.run(["chown", "-R", stock.pgdata.parent.owner(), stock.pgdata], check=True)
+    stock.start(f"-p {stock.port} -k {stock.sockets}")
+    try:
+        return answers(
+            lambda: psycopg.connect(
+                host="127.0.0.1", port=stock.port, user=user, password=PASSWORD, dbname="shop", autocommit=True
+            ),
+            queries,
+        )
+    finally:
+        stock.kill()
+
+
+def exported(shell, branch, queries):
+    stock = Database(shell.directory / "exported")
+    shell.run(f"neon-admin export {branch} --directory {stock.pgdata} --owner {shell.directory.owner()}")
+    return on_stock(stock, queries)
+
+
 def check_logins(project):
     assert project.logs_in("app", PASSWORD) and not project.logs_in("dba", PASSWORD)
 
@@ -152,7 +176,38 @@ def test_an_import(whole, source):
     replica = project.api("POST", f"{project.path}/endpoints", {"endpoint": {"type": "read_only"}})["endpoint"]
     with psycopg.connect(project.conninfo("app", None, "shop", PASSWORD), host=replica["host"]) as session:
         assert session.execute(OF_SETTINGS["search_path"]).fetchall() == expected["search_path"]
+    assert exported(shell, "whole/main", OF_SETTINGS | OF_DATA) == expected
     project.purge()
+
+
+def test_a_tar_stream(whole, source, new_project):
+    expected = at_source(source, OF_SETTINGS | OF_DATA)
+    source.sql(OTHER_ICU)
+    project, shell = new_project(), admin_shell(whole, whole.base / "piper")
+    backup = f"{source.bin}/pg_basebackup -h {source.sockets} -p {source.port} -U postgres -Ft -Xf -c fast -D -"
+    refusal = shell.run(command := f"{backup} | neon-admin import {project.id}", 1)
+    assert UNLOGGED in refusal and "accept with --rebuild-indexes" in refusal
+    made = json.loads(shell.run(f"{command} --discard-unlogged 'shop.*' --rebuild-indexes --json 2> progress"))["rows"][0]
+    passwords = {"passwords": "select array_agg(rolname::text order by rolname) from pg_authid where rolpassword <> ''"}
+    stock = Database(shell.directory / "unpacked")
+    stock.pgdata.mkdir(mode=0o700)
+    ids = made["tenant"], made["timeline"]
+    archive = ask_storage(whole.ps_pg_port, whole.token(Scope.PAGESERVER_API), ids, "fullbackup {} {}")
+    subprocess.run(["tar", "-x", "-C", stock.pgdata], input=archive, check=True)
+    assert on_stock(stock, OF_SETTINGS | OF_DATA | passwords, "postgres") == expected | {
+        "passwords": [(["app", "mover", "postgres"],)]
+    }
+
+
+def test_a_masked_copy(source, follow):
+    """It leaves out what no rule can reach, and has nothing of a masked column."""
+    project = follow(source, method="logical")
+    masked = copy(project, [rule("shop.public.orders.note", "'masked'"), KEEP_THE_REST])
+    project.add_role("root", masked, superuser=True)
+    kept = OF_SETTINGS | {"an index": OF_DATA["an index"]}
+    assert here(project, kept, masked) == at_source(source, kept)
+    assert here(project, OF_DATA, masked)["rows"] == [(["masked", "masked"], 8)]
+    assert project.sql("select count(*) from pg_largeobject_metadata", branch=masked) == [(0,)]
 
 
 def test_physical_following(source, follow):

@@ -19,7 +19,6 @@ from neon_services.control_plane.api.imports import (
     check_computes,
     check_source,
     free_owner_name,
-    judge_source,
 )
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body
 from neon_services.control_plane.api.postgres_settings import configure
@@ -54,6 +53,7 @@ from neon_services.protocols.follow import (
     Verify,
     default_sslmode,
 )
+from neon_services.source.consent import judge_source
 
 log = logging.getLogger(__name__)
 
