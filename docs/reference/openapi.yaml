@@ -322,6 +322,7 @@ paths:
         '404': {$ref: '#/components/responses/404'}
         '413': {$ref: '#/components/responses/413'}
         '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
         default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/cutover:
     post:
@@ -3611,11 +3612,11 @@ components:
         branch_id: {type: string}
         comparison: {$ref: '#/components/schemas/Comparison'}
         copied_at: {format: date-time, description: The first time that can be branched. Absent until then., type: string}
-        copied_bytes: {description: 'Of the first copy, while that runs.', type: integer}
+        copied_bytes: {description: 'Of the first or a fresh copy, while that runs.', type: integer}
         host: {description: The source's hosts., type: string}
         lag_bytes: {type: integer}
         lag_seconds: {type: number}
-        message: {description: 'Why it waits or has stopped, and what to do. It may be empty.', type: string}
+        message: {description: 'Why it waits, copies again or has stopped, and what to do. It may be empty.', type: string}
         method:
           enum: [logical, physical]
         slot: {type: string}
@@ -3664,7 +3665,7 @@ components:
       properties:
         max_rate_mb: {description: MiB a second that each side reads. 0 is no limit., type: integer, minimum: 0, maximum: 1024, default: 0}
         only_new: {description: Skip the tables whose last comparison still holds., type: boolean, default: false}
-        recopy: {description: First copy the tables again that have failed the last one. Implies only_new., type: boolean, default: false}
+        recopy: {description: 'If tables have failed the last one, make a fresh copy instead. Implies only_new.', type: boolean, default: false}
       additionalProperties: false
     CutoverBody:
       type: object

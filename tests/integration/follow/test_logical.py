@@ -131,7 +131,7 @@ def test_the_copy_of_a_table_gives_way_to_a_migration(source, follow):
     source.sql("insert into large select g, repeat('x', 1000) from generate_series(1, 30000) g")
     project = follow(source, method="logical", waits=False)
     wait_until(lambda: source.sql("select 1 from pg_stat_progress_copy where relid = 'large'::regclass"), "the copy")
-    source.sql("set lock_timeout = '20s'; alter table large drop constraint large_id_check")
+    source.sql("set lock_timeout = '20s'; alter table large drop constraint large_check")
     assert project.wait_for().sql("select count(*) from large") == [(30000,)]
 
 
