@@ -1,6 +1,5 @@
 """Each change that the console offers has its effect."""
 
-
 import pytest
 from playwright.sync_api import expect
 
