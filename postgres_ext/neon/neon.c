@@ -163,6 +163,7 @@ _PG_init(void)
 	neon_guard_local_logins();
 	neon_guard_personal_logins();
 	neon_hide_secrets();
+	neon_hide_logged_secrets();
 	neon_guard_standby();
 	neon_hold_logins();
 	neon_gate_tcp();

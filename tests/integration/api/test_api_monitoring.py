@@ -198,8 +198,8 @@ def test_the_logs_of_a_branch_are_searched_in_pages(new_project):
     project.sql("do $$ begin for n in 1..2500 loop raise warning 'number %', n; end loop; end $$")
     with pytest.raises(psycopg.errors.UndefinedObject):
         project.sql("alter role nobody\npassword 'secret'")
-    (error,) = wait_until(lambda: found(minimum_severity="error", body_contains="redacted")["logs"], "the error")
-    assert error["message"] == 'role "nobody" does not exist\nSTATEMENT:  alter role nobody\npassword [redacted]'
+    (error,) = wait_until(lambda: found(minimum_severity="error", body_contains="nobody")["logs"], "the error")
+    assert error["message"].startswith('role "nobody" does not exist\nDETAIL:') and "alter role nobody" in error["message"]
     assert (error["service_name"], error["severity_text"], error["entity_id"]) == (
         "postgres",
         "ERROR",
@@ -220,3 +220,23 @@ def test_the_logs_of_a_branch_are_searched_in_pages(new_project):
     assert project.refused("GET", f"{path}/fields/message/values")[0] == 422
     reader = project.api("POST", "/api_keys", {"key_name": "reader", "read_only": True})["key"]
     assert project.refused("GET", f"{path}/fields/source/values", key=reader)[0] == 403
+
+
+def test_no_failed_statement_leaves_its_password_in_the_log(new_project):
+    project = new_project()
+    body = "begin execute format('alter role nobody password %L', word); end"
+    project.sql(f"create function change(word text) returns void language plpgsql as $${body}$$")
+    for statement in (
+        "alter role nobody password hunter2",
+        "alter role nobody password 'its' 'hunter2'",
+        "alter role nobody password 'first line\nhunter2'",
+        "do $$ begin execute format('alter role nobody password %s',\n'hunter2'); end $$",
+        "select change('hunter2')",
+    ):
+        with pytest.raises(psycopg.ProgrammingError):
+            project.sql(statement)
+    with pytest.raises(psycopg.errors.SyntaxError, match='at or near "hunter2"'):
+        project.sql("alter role the_last_one password hunter2")
+    path = f"{project.path}/endpoints/{project.endpoint()['id']}/logs"
+    wait_until(lambda: "the_last_one" in str(project.api("GET", path)), "the log")
+    assert "hunter2" not in str(project.api("GET", path))
