@@ -74,8 +74,10 @@ class RestoreHandlers:
             return operation_id
 
         operation = await services.change(project_id, f"restore branch {branch_id} from {source_id}", restore)
-        operations = services.operations(project_id, [operation])
-        return {"branch": self._branches.describe(project_id, branch_id), "operations": operations}
+        described = self._branches.describe(project_id, branch_id)
+        if wish.preserve_under_name and request.headers.get("User-Agent", "").startswith("neonctl"):
+            described["parent_id"] = kept_id  # neonctl prints this as the backup branch, which a user may go on to delete
+        return {"branch": described, "operations": services.operations(project_id, [operation])}
 
 
 def _check(project: Project, branch_id: str, wish: RestoreBody) -> Branch:
