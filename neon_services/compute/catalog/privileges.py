@@ -104,8 +104,8 @@ async def create_role(
     verifier: str | None = None,
     superuser: bool = False,
 ) -> None:
-    """Create an owner, in one statement. ``ensure_privileges`` must have run."""
-    statement = sql.SQL("CREATE ROLE {} {} {} INHERIT CREATEDB CREATEROLE BYPASSRLS REPLICATION PASSWORD {} IN ROLE {}, {}")
+    """Create an owner, in one statement. ``ensure_privileges`` must have run. Row security applies to it."""
+    statement = sql.SQL("CREATE ROLE {} {} {} INHERIT CREATEDB CREATEROLE REPLICATION PASSWORD {} IN ROLE {}, {}")
     await session.execute(
         statement.format(
             sql.Identifier(name),

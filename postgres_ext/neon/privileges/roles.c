@@ -286,11 +286,24 @@ check_statement(const Node *statement)
 	}
 }
 
+static void
+alter_as_superuser(const NeonUtility *call, const char *name, List *options)
+{
+	AlterRoleStmt *statement = makeNode(AlterRoleStmt);
+	NeonIdentity before = neon_elevate();
+
+	/* no option of this statement evaluates an expression, and it fires no event trigger */
+	statement->role = role_named(name);
+	statement->options = options;
+	neon_run_utility(call, (Node *) statement);
+	neon_end_elevation(before);
+}
+
 #if PG_VERSION_NUM < 160000
 /*
  * Postgres 15 leaves REPLICATION and BYPASSRLS, and any change of a role with the
  * former, to superusers.  Later majors let a role with CREATEROLE pass on what it
- * has itself; that rule applies here, too.
+ * has itself; that rule applies here, too.  An owner sets BYPASSRLS without having it.
  */
 static bool
 is_attribute(const DefElem *option)
@@ -305,20 +318,7 @@ may_set(List *options)
 
 	return has_createrole_privilege(user) && !find_option_named(options, "superuser") &&
 		(!find_option_named(options, "isreplication") || has_rolreplication(user)) &&
-		(!find_option_named(options, "bypassrls") || has_bypassrls_privilege(user));
-}
-
-static void
-alter_as_superuser(const NeonUtility *call, const char *name, List *options)
-{
-	AlterRoleStmt *statement = makeNode(AlterRoleStmt);
-	NeonIdentity before = neon_elevate();
-
-	/* no option of this statement evaluates an expression, and it fires no event trigger */
-	statement->role = role_named(name);
-	statement->options = options;
-	neon_run_utility(call, (Node *) statement);
-	neon_end_elevation(before);
+		(!find_option_named(options, "bypassrls") || has_bypassrls_privilege(user) || neon_is_owner(user));
 }
 
 static void
@@ -357,8 +357,47 @@ alter_role(const NeonUtility *call, const AlterRoleStmt *statement)
 		neon_run_utility(call, (Node *) statement);
 }
 #else
-#define create_role(call, statement)	neon_run_utility(call, (Node *) (statement))
-#define alter_role(call, statement)		neon_run_utility(call, (Node *) (statement))
+/* Postgres would ask an owner to have BYPASSRLS before it sets that, and lets no role change its own attributes. */
+static List *
+owners_options(List *options)
+{
+	DefElem    *option = find_option_named(options, "bypassrls");
+
+	return option != NULL && neon_acts_as_owner() && has_createrole_privilege(GetUserId()) ? list_make1(option) : NIL;
+}
+
+static void
+create_role(const NeonUtility *call, const CreateRoleStmt *statement)
+{
+	CreateRoleStmt plain = *statement;
+	List	   *attributes = owners_options(statement->options);
+
+	plain.options = list_difference_ptr(statement->options, attributes);
+	neon_run_utility(call, (Node *) &plain);
+	if (attributes != NIL)
+	{
+		CommandCounterIncrement();
+		alter_as_superuser(call, statement->role, attributes);
+	}
+}
+
+static void
+alter_role(const NeonUtility *call, const AlterRoleStmt *statement)
+{
+	AlterRoleStmt plain = *statement;
+	Oid			target = get_role_oid(statement->role->rolename, false);
+	bool		manages = !superuser_arg(target) && (target == GetUserId() || is_admin_of_role(GetUserId(), target));
+	List	   *attributes = manages ? owners_options(statement->options) : NIL;
+
+	plain.options = list_difference_ptr(statement->options, attributes);
+	if (plain.options != NIL || attributes == NIL)
+		neon_run_utility(call, (Node *) &plain);
+	if (attributes != NIL)
+	{
+		CommandCounterIncrement();
+		alter_as_superuser(call, statement->role->rolename, attributes);
+	}
+}
 #endif
 
 static bool

@@ -80,6 +80,9 @@ class Round:
     def _state(self, session=None):
         return _rows(session or self._ours, self._tables)
 
+    def _names(self):
+        return (f"{prefix}{one.name}" for one in self._tables for prefix in ("", "archive"))
+
     def _archived(self):
         return {(one.name, key) for one in self._tables for (key,) in self._ours.execute(f"select id from archive{one.name}")}
 
@@ -158,7 +161,7 @@ class Round:
             self._mistake()
             for _ in range(busy):
                 self._write()
-        if choose.random() < 0.4:
+        for _ in range(choose.choice([0, 0, 1, 1, 2])):
             self._migrate()
         listed = ask(self._project, "transactions", since=since, database_name=self._database)["transactions"]
         first, *others = (one["id"] for one in listed if one["xid"] in self._xids)
@@ -171,6 +174,11 @@ class Round:
         # The file lists its conflicts before it runs, so there the writes must not make new ones.
         with self._counting_hits(busy and (mode != "file" or self._kinds <= {"update", "erase"})) as hits:
             report = ask(self._project, "undo", **body)
+            if isinstance(report, str) and self._has_migrated and "--table" in report:  # it asks before it trusts a migration
+                assert self._state() == before
+                if any(" using " in line and line.startswith("alter table") for line in self.log):
+                    return 0, 0
+                report = ask(self._project, "undo", **body, tables=[*self._names()])
             assert not isinstance(report, str), report
             if mode == "file":
                 login = self._project.conninfo(database=self._database)

@@ -173,5 +173,39 @@ class Generator:
             f"add unique ({column})",
             "add foreign key (parent, part) references pairs match full not valid",
         ]
-        others = [f"vacuum full {table.name}", f"create publication everything for table {table.name}"]
-        return choose.choice([*(f"alter table {table.name} {change}" for change in changes), *others])
+        name, kind = table.name, table.columns[column]
+        rekey = f"drop constraint {name}_pkey cascade"
+        changes += [
+            "add computed bigint generated always as (part + 1) stored",
+            f"alter {column} set default {table.value(column, 5)}",
+            "alter hits type bigint",
+            "alter id type bigint",
+            f"alter {column} type {kind} using {table.value(column, f'id + {next(self._numbers)}')}",
+            rekey,
+            f"{rekey}, add primary key (part, id)",
+            f"{rekey}, add tenant int not null default 1, add primary key (tenant, id)",
+            f"{rekey}, add unique (id)",
+            "enable row level security",
+            "replica identity full",
+            f"set unlogged; alter table {name} set logged",
+            f"rename to away; alter table away rename to {name}",
+            f"rename constraint {name}_pkey to identifies",
+            f"detach partition {name}_0; alter table {name} attach partition {name}_0 for values in (0)",
+        ]
+        others = [
+            f"vacuum full {name}",
+            f"create publication everything for table {name}",
+            f"create index on {name} (part, id); create view seen as select id from {name}",
+            f"create trigger later before insert on {name} for each row execute function stamp()",
+            "alter type mood add value 'c'",
+            "alter type pair rename to couple",
+            "alter domain positive add check (value <> 3) not valid",
+        ]
+        if table.kind in ("plain", "keyless") and not any(one.parent == name for one in self.tables):
+            stored = ", ".join(["id", "part", "parent", "hits", "stamp", *table.columns])
+            replacing = (
+                f"create table next (like {name} including all); insert into next ({stored}) select {stored} from {name};"
+                f" alter table {name} rename to retired; alter table next rename to {name}"
+            )
+            others += [f"{replacing}; drop table retired", *[replacing] * (not table.parent)] * 2
+        return choose.choice([*(f"alter table {name} {change}" for change in changes), *others])

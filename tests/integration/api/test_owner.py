@@ -39,6 +39,18 @@ def test_the_owner_creates_alters_and_drops_a_read_only_role(project: Project, o
     owner.denied("select pg_terminate_backend(pid) from pg_stat_replication where application_name = 'walproposer'")
 
 
+def test_row_security_applies_to_an_owner_until_it_bypasses_that(project: Project, owner: Session) -> None:
+    owner.run("create table private as select 1 as n; alter table private enable row level security, force row level security")
+    with project.session("colleague") as colleague:
+        assert owner.run("table private") == colleague.run("table private") == []
+    owner.run("alter role current_user bypassrls")
+    assert owner.run("table private") == [(1,)]
+    owner.run("alter role current_user nobypassrls; drop table private; create role manager login createrole password 'pw'")
+    with project.session("manager") as manager:
+        manager.denied("alter role manager bypassrls", "create role helper bypassrls")
+    owner.run("drop role manager")
+
+
 def test_an_owner_changes_its_own_password(project: Project) -> None:
     """Postgres 15 itself leaves every change of a role with REPLICATION to superusers."""
     project.admin("alter role colleague nocreaterole")

@@ -229,7 +229,10 @@ def test_jobs_of_pg_cron_run_as_the_owner(project: Project) -> None:
     project.compute.start()
     with project.session() as owner:
         succeeded = "select count(*) from cron.job_run_details where status = 'succeeded'"
+        assert owner.run("select username from cron.job") == [("owner",)]
+        owner.run("alter role current_user bypassrls")  # which shows the jobs of other roles
         wait_until(lambda: owner.value(succeeded) >= 2, "the jobs to run")
+        owner.run("alter role current_user nobypassrls")
         assert owner.run("select distinct who from runs order by 1") == [("owner",), ("worker",)]
         assert owner.run("table evil.seen") == []
         owner.run("delete from cron.job_run_details; alter database app reset search_path; drop extension pg_cron")
@@ -296,6 +299,31 @@ def test_a_superusers_passwords_are_in_no_statistics(project: Project) -> None:
         texts = [text for (text,) in owner.run("select query from pg_stat_statements")]
         assert "drop subscription never" in texts and not [text for text in texts if "hunter2" in text]
         owner.run("select pg_stat_statements_reset(); drop extension pg_stat_statements")
+
+
+def test_an_owners_passwords_are_in_no_statistics(project: Project) -> None:
+    with project.session() as owner, project.session() as watcher:
+        owner.run("create extension pg_stat_statements; create extension postgres_fdw")
+        owner.run("create server far foreign data wrapper postgres_fdw; create table logins (password text)")
+        activity = f"select query from pg_stat_activity where pid = {owner.connection.info.backend_pid}"
+        for statement in (
+            "create role discreet login PASSWORD 'hunter2'",
+            "select 1; alter role discreet encrypted password\n/* new */ E'hunter2'",
+            "alter role discreet password $x$hunter2$x$",
+            "do $$ begin execute format('alter role discreet password %L', 'hunter2'); end $$",
+            "create user mapping for discreet server far options (\"password\" 'hunter2')",
+            "alter user mapping for discreet server far options (set password 'hunter2')",
+            "select 'host=far password=hunter2'",
+            "comment on server far is 'postgresql://app:hunter2@far/shop'",
+            "select from logins where password = 'hunter2'",
+        ):
+            owner.run(statement)
+            assert watcher.run(activity) == [("<insufficient privilege>",)], statement
+        owner.run(harmless := "select password, 'https://shop.test/a@b' from logins order by password")
+        assert watcher.run(activity) == [(harmless,)]
+        texts = [text for (text,) in watcher.run("select query from pg_stat_statements")]
+        assert "select from logins where password = $1" in texts and not [text for text in texts if "hunter2" in text]
+        owner.run("drop extension pg_stat_statements, postgres_fdw cascade; drop table logins; drop role discreet")
 
 
 @pytest.mark.long

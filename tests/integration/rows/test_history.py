@@ -146,8 +146,8 @@ def test_no_value_returns_with_another_meaning(new_project, column, value, chang
         create table t (id int primary key, v {column}); insert into t values (1, '{value}')""")
     mistake = commit(project, "delete from t")
     project.sql("alter type state add value 'harmless' before 'new'", "alter table t alter id type int using id + 1")
-    early = undo(project, mistake)
-    assert "rewritten or truncated since" in " ".join(early["notes"])
+    assert "its column id was altered" in ask(project, "undo", transaction_id=mistake["id"])
+    early = ask(project, "undo", transaction_id=mistake["id"], tables=["t"])
     project.sql(early["sql"].replace("\nCOMMIT;", "\nROLLBACK;"), change)
     with pytest.raises(psycopg.Error, match="have changed since"):
         project.sql(early["sql"])

@@ -3,6 +3,7 @@
 import re
 from concurrent.futures import ThreadPoolExecutor
 
+import psycopg
 import pytest
 
 from neon_services.local.services import http
@@ -148,13 +149,12 @@ def test_writers_that_lock_a_parent_before_its_children_do_not_fail(new_project,
     assert undoing.result()["undo"][0]["undone"] == 600
 
 
-def test_the_children_of_a_row_that_has_returned_and_changed_get_a_way_back(shop):
+def test_the_children_of_a_row_that_has_returned_and_changed_return_too(shop):
     shop.sql("create table orders (id int primary key references users on delete cascade); insert into orders values (1)")
     mistake = commit(shop, "delete from users where id = 1")
     undo(shop, [mistake], tables=["users"])
     shop.sql("update users set logins = 1")
-    assert undo(shop, [mistake], "batches")["notes"][-1].endswith("undo again with --table public.orders")
-    assert undo(shop, [mistake], tables=["public.orders"])["undo"][0]["undone"] == 1
+    assert undo(shop, [mistake], "batches")["conflict_count"] == 0 and shop.sql("table orders") == [(1,)]
 
 
 def test_a_batch_that_takes_too_long_is_split(new_project):
@@ -546,3 +546,117 @@ def test_the_same_undo_does_not_run_twice_at_once(shop):
             wait_until(lambda: shop.sql("select 1 from pg_locks where locktype = 'advisory'"), "the first undo", 60)
             assert "is being applied already" in undo(shop, [mistake], "batches")
         assert first.result()["conflict_count"] == 0
+
+
+@pytest.mark.parametrize(("first", "second"), [("file", "apply"), ("apply", "batches"), ("batches", "file")])
+def test_an_undo_is_applied_only_once(shop, first, second):
+    shop.sql("create table ledger as select 10 as amount from generate_series(1, 3)")
+    mistake = commit(
+        shop,
+        "delete from ledger; insert into ledger values (5);"
+        " delete from users where id < 3; update users set plan = 'free' where id = 3",
+    )
+    report = ask(shop, "undo", transaction_id=mistake["id"])
+    undo(shop, [mistake], first)
+    shop.sql("delete from users where id = 2; update users set plan = 'free' where id = 3; insert into ledger values (5)")
+    look = "select (select sum(amount) from ledger), array(select id || plan from users where id < 4 order by id)"
+    assert shop.sql(look) == [(35, ["1plan 1", "3free"])]
+    assert {(one["undone"], one["skipped"]) for one in undo(shop, [mistake], second)["undo"]} == {(0, 0)}
+    shop.sql(report["sql"])
+    undo(shop, [mistake], second, except_columns=["plan"])
+    later = commit(shop, "update users set logins = 1 where id = 100")
+    assert "has taken back some of these transactions" in undo(shop, [mistake, later], second)
+    shop.add_role("dumper")
+    assert set(shop.sql("select lo_get(oid) from pg_largeobject_metadata", role="dumper")) == {(b"",)}
+    assert shop.sql(look) == [(35, ["1plan 1", "3free"])]
+
+
+@pytest.mark.parametrize("way", _WAYS)
+def test_a_second_run_takes_only_the_rows_that_the_first_has_skipped(shop, way):
+    mistake = commit(shop, "delete from users where id <= 3")
+    shop.sql("insert into users values (2, 'squatter')")
+    assert undo(shop, [mistake], way, skip_conflicts=True)["conflict_count"] == 1
+    shop.sql("delete from users where id <= 2")
+    assert undo(shop, [mistake], way)["undo"][0]["undone"] == 1
+    assert shop.sql("select id from users where id <= 3 order by id") == [(2,), (3,)] and shop.sql(_WRONG) == []
+
+
+_REPLACE = """create table next (like users including all); alter table next alter id type bigint; insert into next table users;
+alter table users rename to retired; alter table next rename to users"""
+
+
+@pytest.mark.parametrize("then", ["select", "drop table retired"])
+def test_the_copy_that_has_taken_the_name_of_a_table_is_repaired(shop, then):
+    update, delete = commit(shop, _OOPS), commit(shop, "delete from users where id = 1")
+    shop.sql(_REPLACE, then)
+    assert "another table has its name: use --table public.users" in undo(shop, [delete])
+    undo(shop, [delete], tables=["users"])
+    assert undo(shop, [update])["conflict_count"] == 0
+    assert shop.sql(_WRONG) == [] and shop.sql("select count(*) from users") == [(3000,)]
+
+
+def test_a_renamed_table_is_repaired_if_it_is_still_in_use_or_named(shop):
+    mistake = commit(shop, "delete from users where id <= 10")
+    shop.sql("alter table users rename to retired; create table users (like retired) partition by hash (id)")
+    assert "repair the former table with --table public.retired" in undo(shop, [mistake])
+    assert undo(shop, [mistake], tables=["retired"])["undo"][0]["undone"] == 10
+    shop.sql("drop table users; alter table retired rename to users")
+    mistake = commit(shop, _OOPS)
+    shop.sql("alter table users rename to people; create view users as table people")
+    assert undo(shop, [mistake])["conflict_count"] == 0 and shop.sql(_WRONG) == []
+
+
+@pytest.mark.parametrize("way", _WAYS)
+@pytest.mark.parametrize(
+    ("migration", "wrong"),
+    [
+        ("add primary key (id, logins); insert into users values (1, 'plan 1', 9)", []),
+        ("add tenant int not null default 1, add primary key (tenant, id)", []),
+        ("add serial bigserial primary key", []),
+        ("alter id type bigint; insert into users values (1, 'plan 1')", [(1,)]),
+    ],
+)
+def test_rows_are_found_after_their_key_has_changed(shop, migration, wrong, way):
+    shop.sql("alter table users alter logins set not null")
+    mistake = commit(shop, f"{_OOPS}; delete from users where id = 9")
+    shop.sql(f"alter table users drop constraint users_pkey, {migration}", "update users set stamp = 1 where id = 2")
+    report = undo(shop, [mistake], way, skip_conflicts=True)
+    assert not isinstance(report, str) and report["conflict_count"] == len(wrong), report
+    assert shop.sql(_WRONG) == wrong and shop.sql("select id, stamp from users where id in (2, 9) order by id") == [
+        (2, 1),
+        (9, 0),
+    ]
+
+
+def test_values_from_before_a_conversion_return_only_on_request(shop):
+    shop.sql("update users set logins = 3")
+    mistake = commit(shop, "delete from users where id = 1")
+    shop.sql("alter table users alter logins type int using logins * 100")
+    assert "its column logins was altered" in undo(shop, [mistake])
+    assert undo(shop, [mistake], tables=["users"])["undo"][0]["undone"] == 1
+
+
+def test_a_table_that_cannot_be_undone_stops_the_undo_of_the_others(shop):
+    shop.sql("create table balances as select 100 as amount")
+    mistake = commit(shop, f"{_OOPS}; update balances set amount = 0")
+    shop.sql("alter table balances alter amount type numeric")
+    assert "public.balances is not undone" in undo(shop, [mistake]) and len(shop.sql(_WRONG)) == 3000
+    assert undo(shop, [mistake], tables=["users"])["applied_to"] and shop.sql(_WRONG) == []
+
+
+def test_forced_row_security_hides_nothing_from_the_history_and_stops_an_undo(shop):
+    shop.sql(
+        "alter table users enable row level security, force row level security; create policy few on users using (id < 10)"
+    )
+    assert shop.sql("select count(*) from users") == [(9,)]
+    shop.sql("alter role current_user bypassrls")
+    mistake = commit(shop, _OOPS)
+    file = ask(shop, "undo", transaction_id=mistake["id"])["sql"]
+    shop.sql("alter role current_user nobypassrls")
+    with pytest.raises(psycopg.errors.RaiseException, match="row security may hide rows"):
+        shop.sql(file)
+    mistake = commit(shop, "update users set logins = 1")
+    assert ask(shop, "transaction", transaction_id=mistake["id"])["notes"] == []
+    assert 'ALTER ROLE "neondb_owner" BYPASSRLS' in " ".join(undo(shop, [mistake])["notes"])
+    shop.sql("alter role current_user bypassrls")
+    assert undo(shop, [mistake])["undo"][0]["undone"] == 9

@@ -151,7 +151,8 @@ class _Job:
                         plan.notes += await measure(difference, self._progress)
                     report.tables = await self._shown(differences)
         self._heading = ""
-        require_tables(order.tables, tables)
+        oids = {one.oid for one in tables}  # a table may also be named as it is called now
+        require_tables(order.tables, [*tables, *(one for one in present.tables if one.oid in oids)])
         plan.check_columns()
         self._progress("looking for conflicts")
         await sink.finish(report)

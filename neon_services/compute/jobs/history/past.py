@@ -63,6 +63,13 @@ _REACHES_HOST = (
     "FROM pg_roles a, pg_roles b WHERE a.rolname = %s AND pg_has_role(a.oid, b.oid, 'MEMBER')"
     " AND (b.rolsuper OR b.rolname = ANY (string_to_array(%s, ' ')))"
 )
+#: Row security would hide rows from an owner, which can read them all as the privileged role.
+_BYPASSING_ROLE = """
+SELECT p.rolname FROM pg_roles r, pg_roles p WHERE r.rolname = %s AND p.rolname = current_setting('neon.privileged_role_name')
+  AND p.rolbypassrls AND NOT (r.rolbypassrls OR r.rolsuper) AND pg_has_role(r.oid, p.oid, 'USAGE')
+  AND pg_has_role(p.oid, 'pg_read_all_data', 'USAGE')
+  AND EXISTS (SELECT FROM pg_class WHERE relrowsecurity AND (relforcerowsecurity OR NOT pg_has_role(r.oid, relowner, 'USAGE')))
+"""
 
 
 class Objection(NeonError):
@@ -155,6 +162,8 @@ class Past:
             if reaches_host and not order.may_reach_host:
                 raise Objection(f"role {order.role} was a superuser then: name another role, or ask a cluster administrator")
             options = " ".join(f"-c {name}={value}" for name, value in _READING.items())
+            for privileged in await column(admin, _BYPASSING_ROLE, order.role):
+                options += " -c role=" + re.sub(r"([\\\s])", r"\\\1", privileged)
             where = psycopg.conninfo.make_conninfo(host=server.socket_directory, port=server.port, dbname=order.database)
             login = psycopg.conninfo.make_conninfo(where, user=order.role, options=options)
             try:

@@ -60,7 +60,7 @@ class Batches:
         """
         targets = self._plan.targets
         moving = [one for members in families_with_moves(targets).values() for one in members]
-        undivided = {one.number for one in targets if one in moving or one.key is None}
+        undivided = {one.number for one in targets if one in moving or not one.has_index}
         whole = [one for one in targets if undivided & {one.number, *self._ancestors(one)}]
         divided, keeps_copies = [one for one in targets if one not in whole], any(one.counts.deleted for one in whole)
         for span in self._spans(divided, with_inserted=not keeps_copies):

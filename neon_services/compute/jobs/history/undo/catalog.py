@@ -140,6 +140,7 @@ class Unique(msgspec.Struct):
     operators: list[str]
     key: list[int]  #: its columns, if it can find a row
     numbers: list[int]  #: all columns that it uses
+    is_gone: bool = False  #: it was the key at the mistake. Now it has no index, and several rows can have one value.
 
 
 class Check(msgspec.Struct, array_like=True):
@@ -208,11 +209,15 @@ async def attributes_of(past: Past, table: Table) -> list[Attribute]:
     return await _read(past, Attribute, _ATTRIBUTES, table)
 
 
+async def uniques_of(past: Past, table: Table) -> list[Unique]:
+    return await _read(past, Unique, _UNIQUES, table)
+
+
 async def rules_of(past: Past, table: Table, role: str) -> Rules:
     """Foreign keys to tables that the role cannot read whole are left to Postgres, which checks them when the undo runs."""
     keys = await _read(past, ForeignKey, _FOREIGN_KEYS, table, role)
     return Rules(
-        await _read(past, Unique, _UNIQUES, table),
+        await uniques_of(past, table),
         await _read(past, Check, _CHECKS, table),
         [key for key in keys if key.child.is_readable and key.parent.is_readable],
         await _read(past, Switch, _SWITCHES, table),

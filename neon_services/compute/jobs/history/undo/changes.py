@@ -9,19 +9,20 @@ def image_columns(target: Target) -> str:
     return f"run int, side text{columns}"
 
 
-def changes_of(target: Target, *, in_order: bool = True, is_stored: bool = False) -> str:
-    """``m`` has the key also for a deleted row. The order is by key, with the rows that the mistake has inserted last.
+def changes_of(target: Target, *, is_stored: bool = False) -> str:
+    """``m`` has the key also for a deleted row.
+
+    Deleted rows come first and inserted ones last, each by key: ``record.py`` relies on that.
 
     If the result ``is_stored``, the images are a table too, whose name is a type.
     """
     if target.key is None:
         return _without_key(target)
     rows = _paired(target) if target.runs == 1 else _composed(target, is_stored=is_stored)
-    key = ", ".join(f"m{one.number}" for one in target.key_fields)
+    key = ", ".join(f"m{target.fields[name].number}" for name in target.first_key)
     wanted = "had AND has" if target.only_updates else "(had OR has)"
-    order = f"ORDER BY had DESC, {key}" * in_order
     return (
-        f"SELECT row_number() OVER ({order}) AS n, * FROM ({rows} OFFSET 0) u\n"
+        f"SELECT row_number() OVER (ORDER BY had DESC, has, {key}) AS n, * FROM ({rows} OFFSET 0) u\n"
         f"  WHERE {wanted} AND (had <> has OR is_broken OR true = ANY (d))"
     )
 
@@ -103,7 +104,7 @@ def _without_key(target: Target) -> str:
     numbers = [one.number for one in target.fields.values()]
     values = ", whole AS o, whole AS m" if target.is_packed else "".join(f", c{n} AS o{n}, c{n} AS m{n}" for n in numbers)
     return (
-        "SELECT row_number() OVER (ORDER BY side DESC) AS n, side = 'before' AS had, side = 'after' AS has,\n"
+        "SELECT row_number() OVER (ORDER BY side DESC, image) AS n, side = 'before' AS had, side = 'after' AS has,\n"
         f"    false AS is_broken, pg_catalog.array_fill(true, ARRAY[{len(numbers)}]) AS d{values}\n"
         "  FROM (SELECT *, row_number() OVER own > count(*) OVER (PARTITION BY image) - count(*) OVER own AS is_left\n"
         f"    FROM (SELECT *, whole, {target.text('c')} AS image FROM {target.images} whole) u\n"

@@ -10,13 +10,15 @@ from collections.abc import Iterator, Mapping
 
 from neon_services.compute.jobs.history.past import quoted
 from neon_services.compute.jobs.history.undo.catalog import Attribute, End, ForeignKey, Unique
+from neon_services.compute.jobs.history.undo.record import Record
 from neon_services.compute.jobs.history.undo.target import Target, all_of, any_of, same
 from neon_services.compute.jobs.history.undo.text import literal
+from neon_services.protocols.row_history import Order
 
 CHANGED = "it has been changed or deleted since"
 REFERRED = "a row of {} refers to it now"
-ORPHANED = "the row of {} that it referred to does not return"
-KEY_TAKEN = "another row has its key now"
+_ORPHANED = "the row of {} that it referred to does not return"
+_KEY_TAKEN = "another row has its key now"
 _BETWEEN = "another transaction has written the same value between two of these"
 _ROWS_FOR_A_SCAN = 0.25  # for each page of a table; fewer rows are looked up
 _PAIRS_MAX = 2000  # rows, of which each is tested against each for an exclusion constraint
@@ -40,9 +42,10 @@ def families_with_moves(targets: list[Target]) -> dict[str, list[Target]]:
 class Decision:
     """``sources`` has, by a target's number, the changes to decide. A target without an entry is left out."""
 
-    def __init__(self, targets: list[Target], sources: Mapping[int, str], lost_from: str) -> None:
+    def __init__(self, targets: list[Target], sources: Mapping[int, str], lost_from: str, order: Order) -> None:
         """``lost_from``: a table whose deleted rows the undo does not bring back."""
         self.targets, self.sources = [one for one in targets if one.number in sources], sources
+        self.records = {one.number: Record(one, order) for one in self.targets}
         self.is_referred: set[int] = set()  #: targets in which rows lose a value that a foreign key refers to
         self.neighbours: set[End] = set()  #: the tables in which Postgres locks rows, to check the undo's foreign keys
         self._moving = families_with_moves(targets)
@@ -115,8 +118,11 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         wanted, present = self._wanted_used[target.number], self._present_used[target.number]
         values = "".join(f", {self._wanted(target, one)} AS w{one.number}" for one in target.attributes if one in wanted)
         values += "".join(f", t.p{one.number}" for one in target.attributes if one in present)
-        return f"""SELECT *, CASE WHEN is_broken THEN {literal(_BETWEEN)}
-      WHEN NOT has THEN CASE WHEN tid IS NULL THEN NULL WHEN is_back THEN '' ELSE '{KEY_TAKEN}' END
+        has_twins = "t.twins > 1" if target.key and target.key.is_gone else "false"
+        return f"""SELECT *, CASE WHEN n OPERATOR(pg_catalog.<@) {self.records[target.number].done} THEN ''
+      WHEN is_broken THEN {literal(_BETWEEN)}
+      WHEN has_twins THEN 'several rows have its former key now'
+      WHEN NOT has THEN CASE WHEN tid IS NULL THEN NULL WHEN is_back THEN '' ELSE '{_KEY_TAKEN}' END
       WHEN tid IS NULL THEN CASE WHEN had OR {may_have_moved} THEN '{CHANGED}' ELSE '' END
       WHEN had AND is_back THEN '' WHEN clashes IS NOT NULL THEN '{CHANGED}'
       WHEN NOT had AND has_newer THEN {literal(in_newer)}
@@ -124,7 +130,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
     FROM (SELECT u.n, t.tid, u.had, u.has, u.is_broken, u.d, {is_back} AS is_back,
       CASE WHEN u.has AND t.tid IS NOT NULL AND {any_of(is_changed.values())}
         THEN pg_catalog.array_remove(ARRAY[{clashes}]::text[], NULL) END AS clashes,
-      {has_newer} AS has_newer, {is_identity} AS is_identity{values}
+      {has_twins} AS has_twins, {has_newer} AS has_newer, {is_identity} AS is_identity{values}
       FROM {self._beside_present(target)} OFFSET 0) u"""
 
     def _beside_present(self, target: Target) -> str:
@@ -137,6 +143,11 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
                 f"        FROM (SELECT *, {target.text('p')} AS image FROM {present} t) t"
                 f" WHERE image IN (SELECT image FROM ({images}) u)) t USING (image, rank)"
             )
+        if target.key and target.key.is_gone:
+            key = ", ".join(f"p{one.number}" for one in target.key_fields)
+            wanted = f"FROM {present} t WHERE EXISTS (SELECT FROM {source} u WHERE {target.has_key('t.p', 'u.m')})"
+            rows = f"SELECT DISTINCT ON ({key}) *, count(*) OVER (PARTITION BY {key}) AS twins {wanted}"
+            return f"{source} u LEFT JOIN ({rows}) t ON {target.has_key('t.p', 'u.m')}"
         if target.key and source == target.changes and target.counts.total > target.pages * _ROWS_FOR_A_SCAN:
             return f"{source} u LEFT JOIN {present} t ON {target.has_key('t.p', 'u.m')}"
         return target.looked_up(source)
@@ -307,7 +318,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
             yield f"SELECT t, n, {_NOBODY}, {why}, false FROM ({wanting}) c WHERE {nulls} NOT IN (0, {len(keys)})"
         if wanting:
             self.neighbours.add(key.parent)
-            why = literal(ORPHANED.format(key.parent.label))
+            why = literal(_ORPHANED.format(key.parent.label))
             doubts = ["p.tid IS NULL", *["s.n IS NOT NULL"] * bool(coming), *["g.n IS NOT NULL"] * bool(going)]
             yield (
                 f"SELECT c.t, c.n, {'s.t, s.n' if coming else _NOBODY}, {why}, false FROM ({wanting}) c\n"

@@ -35,7 +35,10 @@ class Images:
 
     def value(self, name: str, one: Attribute) -> str:
         """The SQL of a field's image."""
-        return self.side.columns[name] + f"::{one.carrier}" * (one.carrier != one.base or not one.has_binary_form)
+        may_be_widened = one.base in ("integer", "bigint", "text", "character varying")
+        return self.side.columns[name] + f"::{one.carrier}" * (
+            may_be_widened or one.carrier != one.base or not one.has_binary_form
+        )
 
 
 def _tids(versions: np.ndarray) -> str:

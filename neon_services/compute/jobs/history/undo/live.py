@@ -30,7 +30,6 @@ _SESSION = SETTINGS | {
 }
 _UNCONVERTED = "SET client_encoding = SQL_ASCII"  # not every character survives a conversion
 _CHUNK_BYTES = 1 << 18
-_SORTED_PAGES_MAX = 1000  # in a larger table, a sorted list of conflicts is not worth the time
 _TALLY = "SELECT t, action, NULL, NULL, count(*), NULL FROM undo_plan GROUP BY t, action"
 _KEEP_SKIPPED = """DELETE FROM undo_skipped WHERE (t, n) IN (SELECT t, n FROM undo_plan);
 WITH moved AS (DELETE FROM undo_plan WHERE action = 'skip' RETURNING *) INSERT INTO undo_skipped TABLE moved"""
@@ -125,9 +124,11 @@ class Live:
         assert order.live is not None
         for target in plan.targets:
             self._progress(f"pairing the rows of {target.table.label}")
-            in_order = order.live.in_batches or target.pages < _SORTED_PAGES_MAX
-            await self._run("\n".join([*storing(target, "", in_order=in_order), f"TRUNCATE {target.images}"]))
+            await self._run("\n".join([*storing(target, ""), f"TRUNCATE {target.images}"]))
         await count_changes(plan, ask)
+        if plan.targets and plan.gaps and not order.skip_conflicts:
+            advice = "To undo only the other tables, name them with --table, or use --skip-conflicts"
+            raise Objection(f"nothing was undone: {plan.gaps[0]}. {advice}")
         await self._run(f"CREATE TEMP TABLE {PLAN}; CREATE TEMP TABLE undo_skipped (LIKE undo_plan); COMMIT")
         await self._run(f"SELECT set_config('search_path', {SEARCH_PATH}, false); SET client_encoding = {self._encoding}")
         outcome = Outcome(plan)
@@ -145,7 +146,7 @@ class Live:
         await self._run(f"BEGIN; TRUNCATE undo_plan; {first}")
         try:
             if sources:
-                decision = Decision(plan.targets, sources, plan.lost_from)
+                decision = Decision(plan.targets, sources, plan.lost_from, order)
                 await self._run(Step(decision, order.skip_conflicts, order.fire_triggers, is_batch).sql())
             await self._run(_KEEP_SKIPPED)
             is_applied = order.skip_conflicts or not await plan.present.read("SELECT FROM undo_skipped LIMIT 1")
@@ -184,10 +185,7 @@ def _explained(error: psycopg.Error, undone: int) -> str:
     diag = error.diag
     if error.sqlstate is None or diag.severity_nonlocalized != "ERROR":
         reason = diag.message_primary or str(error).partition("\n")[0]
-        return (
-            f"the connection to the endpoint has ended ({reason}), maybe after a commit: run the undo again,"
-            " but first check whether the rows of tables without a key have returned, because they would return twice"
-        )
+        return f"the connection to the endpoint has ended ({reason}), maybe after a commit: run the undo again, which is safe"
     hint = "End the transactions that hold locks on these tables." if error.sqlstate == "55P03" else diag.message_hint
     parts = [f"{diag.message_primary}.".removeprefix("nothing was undone: "), diag.message_detail, hint]
     text = " ".join(filter(None, parts)).replace("\n", " ")

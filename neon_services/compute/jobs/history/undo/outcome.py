@@ -5,9 +5,11 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 
+from neon_services.compute.jobs.history.past import Objection
 from neon_services.compute.jobs.history.undo.changes import counting
-from neon_services.compute.jobs.history.undo.conflicts import CHANGED, KEY_TAKEN, ORPHANED
+from neon_services.compute.jobs.history.undo.conflicts import CHANGED
 from neon_services.compute.jobs.history.undo.plan import Plan
+from neon_services.compute.jobs.history.undo.record import Record
 from neon_services.compute.jobs.history.undo.sequences import OF_COLUMN, is_behind
 from neon_services.compute.jobs.history.undo.target import Target
 from neon_services.compute.jobs.history.undo.text import literal
@@ -35,6 +37,9 @@ async def count_changes(plan: Plan, ask: Ask) -> None:
         columns = {name: count for name, count in zip(target.fields, of_fields, strict=True) if count}
         target.counts = UndoneTable(target.table.label, inserted, updated, deleted, columns)
     plan.review()
+    for target in plan.targets:
+        for (why,) in await ask(Record(target, plan.order).objection):
+            raise Objection(why or "")
     plan.notes += plan.sequences.notes()
     for target in (one for one in plan.targets if one.counts.deleted and not one.is_dropped):
         tables = f"ARRAY[{', '.join(map(literal, (target.table.label, *target.table.ancestors)))}]"
@@ -89,7 +94,6 @@ class Outcome:
         for number, listed in sorted(self._listed.items()):
             report.conflicts += await self._conflicts(self._targets[number], ask) if listed else []
             self._plan.notes += self._advice(self._targets[number])
-            self._plan.notes += self._advice_on_children(self._targets[number])
             self._plan.notes += self._advice_on_other_tables(self._targets[number])
 
     def _advice_on_other_tables(self, target: Target) -> Iterator[str]:
@@ -102,17 +106,6 @@ class Outcome:
             )
         if written and target.rules.switches and not self._plan.order.fire_triggers:
             yield f"what the triggers of {target.table.label} wrote to other tables is undone, also for its skipped rows"
-
-    def _advice_on_children(self, target: Target) -> Iterator[str]:
-        """A row that an interrupted undo has restored, and that has changed since, looks like another row with its key."""
-        for key in target.rules.foreign_keys:
-            parents = (one for one in self._targets.values() if one.at(key.parent))
-            is_taken = any(KEY_TAKEN in self._reasons[one.number] for one in parents)
-            if is_taken and target.at(key.child) and ORPHANED.format(key.parent.label) in self._reasons[target.number]:
-                yield (
-                    f"rows of {target.table.label} are skipped, because other rows of {key.parent.label} have their parents'"
-                    f" keys: only if those are the parents, as after an earlier run, undo again with --table {key.child.label}"
-                )
 
     def _advice(self, target: Target) -> list[str]:
         """A column that a trigger sets at every update, such as a time, conflicts in every row that was written since."""

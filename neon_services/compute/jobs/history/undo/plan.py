@@ -5,8 +5,9 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from neon_services.compute.jobs.history.difference import Difference
-from neon_services.compute.jobs.history.past import Objection, Past, Table
-from neon_services.compute.jobs.history.undo.catalog import NAMING_TYPES, Attribute, Rules, attributes_of, rules_of
+from neon_services.compute.jobs.history.past import Objection, Past, Table, quoted
+from neon_services.compute.jobs.history.undo.catalog import NAMING_TYPES, Attribute, Rules, Unique, attributes_of, rules_of
+from neon_services.compute.jobs.history.undo.migrations import is_widened, key_of, maybe_converted, successor_of
 from neon_services.compute.jobs.history.undo.sequences import Sequences
 from neon_services.compute.jobs.history.undo.step import switches_of
 from neon_services.compute.jobs.history.undo.target import Target
@@ -16,6 +17,9 @@ from neon_services.protocols.row_history import Order
 
 _COLUMNS_MAX = 1598  # an image has two more, and a table at most 1,600
 _COMPOSED_COLUMNS_MAX = 400  # the query that composes several runs has four values for each, and at most 1,664
+_CREATED, _OTHER_COLUMNS = _INTENDED = "the transaction has created it", "it has none of the named columns"
+_HAS_ROW_SECURITY = """FROM pg_class c, pg_roles r WHERE c.oid = %s::oid AND rolname = %s AND relrowsecurity
+AND NOT rolsuper AND NOT rolbypassrls AND (relforcerowsecurity OR NOT pg_has_role(r.oid, relowner, 'USAGE'))"""
 Fields = dict[str, Attribute]
 
 
@@ -27,7 +31,7 @@ def _refuse_ddl(difference: Difference, *, has_ddl: bool) -> Table:
     """The table before the mistake. Raises LeftOut."""
     old, new = difference.before.table, difference.after.table
     if old is None:
-        raise LeftOut("the transaction has created it")
+        raise LeftOut(_CREATED)
     if difference.gap:
         raise LeftOut(difference.gap)
     if old.extension and has_ddl:  # TimescaleDB crashes if its catalog lists a chunk that is not as it has made it
@@ -42,6 +46,29 @@ def _refuse_ddl(difference: Difference, *, has_ddl: bool) -> Table:
     if len(old.columns) > _COLUMNS_MAX:
         raise LeftOut(f"it has more than {_COLUMNS_MAX} columns: copy its rows from a branch of that time")
     return old
+
+
+def _fields(then: Table, same: Table | None, now: Table, attributes: list[Attribute]) -> Fields:
+    """Columns are followed by their numbers within one table, and by their names into another."""
+    renamed = {one.number: one.name for one in same.columns} if same else {}
+    by_name = {one.name: one for one in attributes}
+    if same is not None and same.oid == now.oid:
+        return {one.name: by_name[renamed[one.number]] for one in then.columns if one.number in renamed}
+    names = {one.name: renamed.get(one.number, one.name) for one in then.columns}
+    return {name: by_name[own] for name, own in names.items() if own in by_name}
+
+
+async def _key(difference: Difference, fields: Fields, rules: Rules) -> Unique | None:
+    """What finds a row of the present table."""
+    new = difference.after.table
+    wanted = sorted(fields[name].number for name in difference.result.key)
+    key = next((one for one in rules.uniques if wanted and sorted(one.key) == wanted), None)
+    if key is None and wanted and new is not None:
+        key = await key_of(new, difference.after.past, fields, difference.result.key, rules.uniques)
+        if key is not None and not key.is_gone:  # the WAL does not tell which updates have changed the key's new columns
+            difference.result.key = [name for name, one in fields.items() if one.number in key.key]
+            difference.most_rekeyed = difference.most_updated
+    return key
 
 
 def _losses(one: Attribute, *, is_live: bool) -> Iterator[str]:
@@ -64,6 +91,7 @@ class Plan:
         self.notes: list[str] = []
         self.lost_from = ""  #: a table whose deleted rows do not return
         self.left_out: set[int | str] = set()  #: the OIDs and labels of tables that one of the runs cannot undo
+        self.gaps: list[str] = []  #: the notes on those, unless it is right that they stay as they are
         self.sequences = Sequences()
         self._unknown_columns = {*order.columns, *order.except_columns}
 
@@ -71,28 +99,26 @@ class Plan:
         """With the fields by their names in this difference. Raises LeftOut."""
         old, new = _refuse_ddl(difference, has_ddl=has_ddl), difference.after.table
         then = new or old
-        now = next((one for one in self.present.tables if (one.oid == new.oid if new else one.label == old.label)), None)
+        successor = new and await successor_of(new, difference.after.past, self.present, self.order.tables)
+        same = next((one for one in self.present.tables if (one.oid == new.oid if new else one.label == old.label)), None)
+        now = successor or same
         if now is None and new is not None:
             raise LeftOut("it has been dropped since")
         if now is None and await exists(self.present.admin, "WHERE to_regclass(%s) IS NOT NULL", old.label):
             raise LeftOut("a partitioned table or a view has its name now: rename that first")
         if now is not None and not now.is_logged and not self.order.live:
             raise LeftOut("it is unlogged now, so only its own endpoint can read it: use --apply")
-        if now is not None and await self.present.read(f"SELECT 1 WHERE row_security_active({now.oid}::oid)"):
-            raise LeftOut("it has row security now: name a role that this does not apply to")
+        if now is not None and await exists(self.present.admin, _HAS_ROW_SECURITY, str(now.oid), self.order.role):
+            fix = f"ALTER ROLE {quoted(self.order.role)} BYPASSRLS"
+            raise LeftOut(f"it has row security now: first run {fix}, or name a role that this does not apply to")
         attributes = await attributes_of(self.present, now) if now else await self._bare(difference.before.past, old)
-        numbers = {one.number if new else one.name: one.number for one in (now or old).columns}
-        by_number = {one.number: one for one in attributes}
-        fields = {
-            one.name: by_number[numbers[own]] for one in then.columns if (own := one.number if new else one.name) in numbers
-        }
+        fields = _fields(then, same if new else None, now or old, attributes)
         types = {}
         if now is not None:
             # A cast to another length or precision would cut values silently.
-            present = {one.number: (one.type_oid, one.modifier) for one in now.columns}
-            if any(
-                present[fields[one.name].number] != (one.type_oid, one.modifier) for one in then.columns if one.name in fields
-            ):
+            present = {one.number: one for one in now.columns}
+            kept = ((one, present[fields[one.name].number]) for one in then.columns if one.name in fields)
+            if any((a.type_oid, a.modifier) != (b.type_oid, b.modifier) and not is_widened(a, b) for a, b in kept):
                 raise LeftOut("the type of a column has changed since")
             types = await user_types(self.present, now)
             for side in (difference.before, difference.after):
@@ -101,9 +127,9 @@ class Plan:
         if not set(difference.result.key) <= fields.keys():
             raise LeftOut("its key has been dropped since")
         rules = await rules_of(self.present, now, self.order.role) if now else Rules()
-        wanted = sorted(fields[name].number for name in difference.result.key)
-        key = next((one for one in rules.uniques if wanted and sorted(one.key) == wanted), None)
+        key = await _key(difference, fields, rules)
         target = Target(len(self.targets) + 1, now or old, attributes, fields, rules, key, [], types=types, is_dropped=not now)
+        target.first_oid, target.is_successor = old.oid, bool(successor)
         self._choose_columns(target)
         if lost := [one.name for one in then.columns if one.name not in fields]:
             self.notes.append(f"{target.table.label} has no column for the values of {', '.join(lost)}, so those do not return")
@@ -112,13 +138,34 @@ class Plan:
             self.notes.append(f"{target.table.label} generates {', '.join(computed)} now, so the old values do not return")
         if now is not None and then.ancestors and not now.ancestors:
             self.notes.append(f"{now.label} has been detached since, so its rows do not show in {then.ancestors[0]}")
-        if new is not None and new.file != target.table.file:
-            warning = "the undo does not repeat a conversion by ALTER COLUMN ... USING"
-            self.notes.append(f"{target.table.label} has been rewritten or truncated since: {warning}")
+        if new is not None and now is not None:
+            await self._note_migration(target, difference, same)
         target = await self._enter(target)
         target.runs += 1
         target.unpaired_updates += difference.most_rekeyed if key else difference.most_updated
         return target, fields
+
+    async def _note_migration(self, target: Target, difference: Difference, same: Table | None) -> None:
+        label = target.table.label
+        if target.is_successor:
+            fate = f"has been renamed to {same.label}" if same else "has been dropped"
+            self.notes.append(
+                text := f"{label} {fate} since, and another table has its name: the undo changes that other table"
+            )
+            other = f", or --table {same.label} for the renamed one" if same else ""
+            target.doubt = f"{text.partition(':')[0]}: use --table {label} if that is its copy{other}"
+        target.converted = await maybe_converted(difference, target, self.present)
+
+    def _doubt(self, target: Target) -> str:
+        """Why the undo of this table may be wrong, although no row conflicts."""
+        label, counts = target.table.label, target.counts
+        if names := [one.name for one in target.converted if counts.deleted or one in (*target.updated, *target.key_fields)]:
+            return (
+                f"{label} has been rewritten since, and its column {names[0]} was altered: if that has converted no values,"
+                f" as ALTER COLUMN ... USING can, confirm it with --table {label}"
+            )
+        # An updated row is undone only if the successor has it, with the mistaken value.
+        return target.doubt if counts.deleted or counts.inserted else ""
 
     async def _bare(self, past: Past, table: Table) -> list[Attribute]:
         """The columns with which a dropped table returns. Their types and collations may have been dropped with it."""
@@ -149,7 +196,7 @@ class Plan:
         target.restored = [one for one in named if one not in excepted and not one.generated]
         target.only_updates = bool(order.columns)
         if order.columns and not target.restored:
-            raise LeftOut("it has none of the named columns")
+            raise LeftOut(_OTHER_COLUMNS)
         if order.columns and target.key is None:
             raise LeftOut("it has no key, so it can be undone only by whole rows")
 
@@ -179,6 +226,8 @@ class Plan:
     def leave_out(self, table: Table, why: str) -> None:
         self.notes.append(f"{table.label} is not undone, because {why}")
         self.left_out |= {table.oid, table.label}
+        if why not in _INTENDED:
+            self.gaps.append(self.notes[-1])
 
     def take_whole_rows(self, target: Target, lost_keys: int) -> None:
         """A row may have got the key of another one, so a column that stayed would stay in the wrong row."""
@@ -205,8 +254,8 @@ class Plan:
             label = target.table.label
             if target.table.is_chunk and switches_of(target, fire_triggers=self.order.fire_triggers):
                 raise Objection(f"TimescaleDB cannot disable the triggers of {target.table.parents[0]}: use --fire-triggers")
-            if target.counts.deleted and target.key is None:
-                self.notes.append(f"{label} has no key, so a second run would insert its rows again")
+            if (doubt := self._doubt(target)) and not self.order.tables:
+                raise Objection(doubt)
             if target.has_reused_keys and target.counts.updated:
                 self.notes.append(
                     f"{label} has got new rows with old keys, which count as updated: newer rows that refer to them will refer"

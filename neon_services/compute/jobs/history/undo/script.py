@@ -109,7 +109,7 @@ class Script:
         await count_changes(plan, self._ask)
         outcome, step = Outcome(plan), None
         if plan.targets:
-            decision = Decision(plan.targets, {one.number: one.changes for one in plan.targets}, plan.lost_from)
+            decision = Decision(plan.targets, {one.number: one.changes for one in plan.targets}, plan.lost_from, order)
             outcome.add(await self._ask(summary("decided", order.limit), decision.tables()))
             step = Step(decision, order.skip_conflicts, order.fire_triggers)
         await outcome.fill(report, self._ask)

@@ -41,6 +41,7 @@ SETTINGS = {
 }
 #: Users' triggers and checks need the session's search path, but Postgres's names must come first.
 SEARCH_PATH = "pg_catalog.concat_ws(', ', 'pg_catalog, pg_temp', nullif(pg_catalog.current_setting('search_path'), ''))"
+ROW_SECURITY_ADVICE = "Run ALTER ROLE CURRENT_USER BYPASSRLS as this role, or use a role to which row security does not apply."
 PLAN = "undo_plan (t int, n bigint, tid tid, action text, reason text, clashes text[])"
 _ENABLE = {"O": "ENABLE", "R": "ENABLE REPLICA", "A": "ENABLE ALWAYS"}
 _ROW_LOCKS_MAX = 10_000  # more would likely deadlock with the application, so the table is locked instead
@@ -99,6 +100,7 @@ FOR attempt IN 1..pg_catalog.cardinality(waits) LOOP BEGIN
       RAISE 'nothing was undone: a foreign key or trigger would have changed other rows too'
         USING HINT = 'Run the undo as a role that can read all tables that refer to these.';
     END IF;
+    {recording}
   END IF;
   {last}
   EXIT;
@@ -111,10 +113,10 @@ END; END LOOP;
 END"""
 
 
-def storing(target: Target, option: str, *, in_order: bool = True) -> Iterator[str]:
+def storing(target: Target, option: str) -> Iterator[str]:
     """Statements that store the changes of a table whose images are there."""
     yield f"ANALYZE {target.images} ({', '.join(['run', 'side', *(f'c{one.number}' for one in target.key_fields)])});"
-    yield f"CREATE TEMP TABLE {target.changes} {option} AS {changes_of(target, in_order=in_order, is_stored=True)};"
+    yield f"CREATE TEMP TABLE {target.changes} {option} AS {changes_of(target, is_stored=True)};"
     yield f"CREATE UNIQUE INDEX ON {target.changes} (n); ANALYZE {target.changes} (n, had, has);"
 
 
@@ -153,6 +155,7 @@ class Step:
         tables = ", ".join(labels.get(number, "NULL") for number in range(1, max(labels) + 1))
         disabling = (f"ALTER TABLE ONLY {label} DISABLE {one.kind} {quoted(one.name)};" for label, one in switches)
         enabling = (f"ALTER TABLE ONLY {label} {_ENABLE[one.firing]} {one.kind} {quoted(one.name)};" for label, one in switches)
+        records = [self.decision.records[one.number] for one in sorted(targets, key=lambda one: one.first_oid)]
         own = [f"ONLY {one.table.label}" for one in targets]
         locked = [name for one, name in zip(targets, own, strict=True) if self._locks_table(one)]
         neighbours = sorted({end.relation for end in self.decision.neighbours if end.is_lockable})
@@ -161,7 +164,8 @@ class Step:
             escalation=_ESCALATION.format(neighbours=_array(neighbours), own=_array(own), by_rows=_ATTEMPTS_BY_ROWS),
             waits=",".join(map(str, _BATCH_WAITS_MS if self.is_batch else _WAITS_MS)),
             by_rows=_ATTEMPTS_BY_ROWS,
-            first="\n".join(line for one in targets for line in self._pin(one)),
+            first="\n".join([*(one.check for one in records), *(line for one in targets for line in self._pin(one))]),
+            recording="\n    ".join(one.writing for one in records),
             locks="\n  ".join([_LOCKING, *(line for one in targets for line in self._row_locks(one)), *disabling]),
             decision=self.decision.tables(),
             may_apply="true" if self.may_skip else "NOT EXISTS (SELECT FROM undo_plan WHERE action = 'skip')",
@@ -174,6 +178,8 @@ class Step:
 
     def _locks_table(self, target: Target) -> bool:
         if switches_of(target, fire_triggers=self.fire_triggers) or (target.key is None and target.counts.inserted):
+            return True
+        if target.key is not None and target.key.is_gone:
             return True
         whole = (one for one in self.decision.targets if self.decision.sources[one.number] == one.changes)
         return (
@@ -197,6 +203,8 @@ class Step:
         for one in target.types.values():
             names = NAMES.format(f"{literal(one.label)}::regtype")
             conditions.append(f"{names} = {_array(one.names)}")
+        problem, hint = literal(f"nothing was undone: row security may hide rows of {label}"), literal(ROW_SECURITY_ADVICE)
+        yield f"IF row_security_active({literal(label)}::text) THEN RAISE USING MESSAGE = {problem}, HINT = {hint}; END IF;"
         problem = literal(f"nothing was undone: the columns of {label} have changed since")
         yield f"IF NOT {all_of(conditions)} THEN\n  RAISE USING MESSAGE = {problem}, HINT = 'Ask for the undo again.';\nEND IF;"
 

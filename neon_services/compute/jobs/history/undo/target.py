@@ -62,6 +62,10 @@ class Target:
     has_reused_keys: bool = False  #: the mistake has deleted rows, and restarted a sequence that may give their keys
     counts: UndoneTable = field(default_factory=lambda: UndoneTable(""))
     pages: int = 0
+    first_oid: int = 0  #: of the table before the mistake
+    is_successor: bool = False  #: it is another table, which has taken that one's name since
+    doubt: str = ""  #: then, what the user has to decide
+    converted: list[Attribute] = field(default_factory=list)  #: the fields whose values a migration may have converted
 
     @property
     def changes(self) -> str:
@@ -94,6 +98,16 @@ class Target:
         return [one for number in (self.key.key if self.key else ()) for one in self.attributes if one.number == number]
 
     @property
+    def first_key(self) -> list[str]:
+        """The names that the key's columns had at the mistake."""
+        return [name for name, one in self.fields.items() if one in self.key_fields]
+
+    @property
+    def has_index(self) -> bool:
+        """Whether a single row can be found without a scan."""
+        return self.key is not None and not self.key.is_gone
+
+    @property
     def updated(self) -> list[Attribute]:
         """The fields that the undo restores in any updated row."""
         return [one for name, one in self.fields.items() if name in self.counts.columns]
@@ -109,7 +123,7 @@ class Target:
         if self.key is None or self.is_dropped:
             nothing = "".join(f", NULL::{one.base} AS p{one.number}" for one in self.attributes)
             return f"{source} u CROSS JOIN (SELECT NULL::tid AS tid{nothing}) t"
-        row = f"SELECT * FROM {self.present} t WHERE {self.has_key('t.p', 'u.m')} OFFSET 0"
+        row = f"SELECT * FROM {self.present} t WHERE {self.has_key('t.p', 'u.m')} {'OFFSET 0' if self.has_index else 'LIMIT 1'}"
         return f"{source} u LEFT JOIN LATERAL ({row}) t ON true"
 
     def restores(self, one: Attribute) -> str:

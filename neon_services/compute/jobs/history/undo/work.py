@@ -26,7 +26,10 @@ async def add_run(
     plan: Plan, sink: Script | Live, run: int, sides: tuple[Past, Past], pages: Pages, progress: Progress
 ) -> list[Difference]:
     """The differences, of which those that are left out have been measured. Raises Objection."""
-    differences, notes = candidates(*sides, None, pages, plan.order.tables)
+    names = plan.order.tables
+    renamed = {one.oid for one in plan.present.tables if names and one.is_among(names)}
+    names = names + [one.label for one in sides[1].tables if one.oid in renamed and not one.is_among(names)]
+    differences, notes = candidates(*sides, None, pages, names)
     has_ddl, chosen = any(note.startswith(DDL_NOTE) for note in notes), []
     plan.notes += notes
     for difference in differences:
@@ -39,7 +42,7 @@ async def add_run(
                 plan.leave_out(difference.table, str(why))
             if difference.result.deleted or (difference.gap and difference.most_deleted):
                 plan.lost_from = difference.table.label
-    plan.notes += _omitted_children([target for _, target, _ in chosen], sides[1], pages, plan.order.tables)
+    plan.notes += _omitted_children([target for _, target, _ in chosen], sides[1], pages, names)
     for past in sides:
         await past.read(PREPARING)
     for difference, target, fields in chosen:

@@ -62,6 +62,7 @@ export function undoView(connection, subject) {
     const body = {
       ...connection.login,
       ...subject,
+      ...(values.tables && { tables: listOf(values.tables) }),
       columns: listOf(values.columns),
       except_columns: listOf(values.except),
       skip_conflicts: Boolean(values.skip),
@@ -82,6 +83,7 @@ export function undoView(connection, subject) {
     h("p.muted", "An undo restores the columns that the mistake has changed, and keeps later changes of the others."),
     h(
       ".fields",
+      !("tables" in subject) && field("Only these tables", input("tables", { placeholder: "All" }), "Separated by commas."),
       field("Only these columns", input("columns", { placeholder: "All" }), "Separated by commas. Inserted and deleted rows then stay."),
       field("Except these columns", input("except", { placeholder: "None" }), "Such as a time that a trigger sets."),
     ),

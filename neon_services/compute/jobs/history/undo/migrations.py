@@ -1,0 +1,98 @@
+"""What DDL since the mistake means for a table's undo: which table, key and columns stand for those of that time."""
+
+from msgspec.structs import replace
+
+from neon_services.compute.jobs.history.difference import Difference, Side
+from neon_services.compute.jobs.history.past import Column, Objection, Past, Table, quoted
+from neon_services.compute.jobs.history.undo.catalog import Attribute, Unique, attributes_of, uniques_of
+from neon_services.compute.jobs.history.undo.target import Target
+from neon_services.compute.sessions import column
+
+#: What has a name now, unless that is a parent of the table or a view of it, through which the table is still in use.
+_HOLDER = """
+SELECT c.oid::bigint FROM pg_class c, (SELECT %s::oid AS own) t
+WHERE c.oid = to_regclass(%s) AND relkind IN ('r', 'p', 'v', 'f') AND c.oid <> own
+  AND c.oid NOT IN (SELECT pg_partition_ancestors(own) UNION SELECT inhparent FROM pg_inherits WHERE inhrelid = own)
+  AND NOT EXISTS (SELECT FROM pg_rewrite r JOIN pg_depend ON (classid, objid) = (r.tableoid, r.oid)
+    WHERE relkind = 'v' AND ev_class = c.oid AND (refclassid, refobjid) = (c.tableoid, own))
+"""
+_ROOT = "SELECT pg_partition_root(%s::oid)::oid::bigint"
+_VERSIONS = "SELECT json_build_array(attnum, xmin::text) FROM pg_attribute WHERE attrelid = %s::oid AND attnum > 0"
+_INTEGERS = ("smallint", "integer", "bigint")
+_SAMPLE_ROWS = 1000
+_TEXT, _VARCHAR = 25, 1043
+
+
+async def successor_of(then: Table, after: Past, present: Past, names: list[str]) -> Table | None:
+    """The table that has replaced this one under its name, as an online migration leaves it. Raises Objection.
+
+    ``names`` are those that the user has given. The new name of the replaced table chooses that one.
+    """
+    same = next((one for one in present.tables if one.oid == then.oid), None)
+    if same is not None and any(same.is_among([name]) and not then.is_among([name]) for name in names):
+        return None
+    label, holders = then.label, await column(present.admin, _HOLDER, str(then.oid), then.label)
+    if not holders and then.ancestors and same is not None:
+        (root,) = await column(after.admin, _ROOT, str(then.oid))
+        label, holders = then.ancestors[-1], await column(present.admin, _HOLDER, str(root), then.ancestors[-1])
+    successor = next((one for one in present.tables if one.oid in holders and one.label == then.label), None)
+    if holders and successor is None and same is not None:
+        raise Objection(
+            f"{label} has been renamed since, and a relation of another structure has its name: copy the rows from a branch"
+            f" of that time, or repair the former table with --table {(same.label, *same.ancestors)[-1]}"
+        )
+    return successor
+
+
+def is_widened(then: Column, now: Column) -> bool:
+    """Whether the present type has every value of the former one, and with the same text."""
+    if then.type in _INTEGERS and now.type in _INTEGERS:
+        return _INTEGERS.index(then.type) <= _INTEGERS.index(now.type)
+    is_longer = now.modifier < 0 or 0 <= then.modifier <= now.modifier
+    return {then.type_oid, now.type_oid} <= {_TEXT, _VARCHAR} and is_longer
+
+
+async def maybe_converted(difference: Difference, target: Target, present: Past) -> list[Attribute]:
+    """The fields that ALTER COLUMN ... USING may have converted: it rewrites the table and the column's definition.
+
+    Other DDL does that too, so a column is trusted if most of a sample of the rows still have their values in it.
+    """
+    then, now = difference.after.table, target.table
+    if then is None or then.oid != now.oid or then.file == now.file:
+        return []
+    old, new = [dict(await column(past.admin, _VERSIONS, str(now.oid))) for past in (difference.after.past, present)]
+    today = Side(present, now, {name: f"t.{quoted(one.name)}" for name, one in target.fields.items()})
+    others, found = [name for name in target.fields if name not in target.first_key], []
+    for name, one in target.fields.items():
+        if one.generated or old[one.number] == new[one.number]:
+            continue
+        # Other keys of a dense series look like the former ones, unless a value of their rows stands beside them.
+        names = [name, *(others[:1] if name in target.first_key else target.first_key)]
+        former, current = await _sample(difference.after, names, _SAMPLE_ROWS), await _sample(today, names, 10 * _SAMPLE_ROWS)
+        is_blank = not (former or await _sample(difference.before, names, _SAMPLE_ROWS))
+        found += [one] * (not is_blank and 2 * len(former & current) <= len(former))
+    return found
+
+
+async def _sample(side: Side, names: list[str], limit: int) -> set[tuple[str | None, ...]]:
+    """Digests of these columns, without the rows whose first one is null or zero, which most conversions leave as they are."""
+    assert side.table is not None
+    columns = [side.columns[name] for name in names]
+    rows = f"SELECT {columns[0]}::text AS first, md5(ROW({', '.join(columns)})::text) FROM ONLY {side.table.label} t"
+    return set(await side.past.read(f"""SELECT md5 FROM ({rows} LIMIT {limit}) t WHERE first COLLATE "C" !~ '^[0.]*$'"""))
+
+
+async def key_of(
+    then: Table, after: Past, fields: dict[str, Attribute], names: list[str], uniques: list[Unique]
+) -> Unique | None:
+    """What finds a row now, for a table that had the key ``names``, and has no index on just those columns any more."""
+    former = await attributes_of(after, then)
+    wanted = {fields[name].number for name in names}
+    required = {fields[one.name].number for one in former if one.is_required and one.name in fields}
+    if wider := [one for one in uniques if wanted <= set(one.key) <= required]:
+        return wider[0]
+    by_number = {one.number: one.name for one in former}
+    for own in await uniques_of(after, then):
+        if sorted(own.key) == sorted(then.key):
+            return replace(own, key=[fields[by_number[number]].number for number in own.key], is_gone=True)
+    return None

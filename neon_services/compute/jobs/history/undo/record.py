@@ -1,0 +1,101 @@
+"""The record of the changes that an undo has applied. It commits with them, so that none is ever applied twice.
+
+A record is the comment of an empty large object. Every role may create one, also on a stock Postgres, and unlike a table it is
+in no schema and in no publication. It has these words:
+
+    neon undo TIMELINE TABLE COMMITS DELETED OPTIONS DONE
+
+TABLE is the OID that the table had at the mistake. COMMITS and DONE are multiranges: of the LSNs that the undo takes back, and
+of the numbers of the changes that are done. The deleted rows have the first numbers, and keep them whichever columns are
+restored. So those count for every undo of the same commits, and the other changes only for one with the same OPTIONS.
+"""
+
+import hashlib
+import json
+
+from neon_services.compute.jobs.history.undo.target import Target
+from neon_services.compute.jobs.history.undo.text import literal
+from neon_services.protocols.row_history import Order
+
+_RANGES = r"[{](?:\[[0-9]{1,18},[0-9]{1,18}\),?)*[}]"
+_RECORDS = """(SELECT objoid AS oid, words[1]::int8multirange AS commits, words[2] AS deleted, words[3] AS options,
+      words[4]::int8multirange AS done, pg_catalog.split_part(words[2], '/', 1)::bigint AS count
+    FROM pg_catalog.pg_description, pg_catalog.regexp_match(description, {pattern}) words
+    WHERE classoid = 'pg_catalog.pg_largeobject'::regclass AND pg_catalog.starts_with(description, {prefix})
+      AND words[1] IS NOT NULL OFFSET 0) records"""
+_WRITING = """DECLARE own oid; earlier int8multirange; BEGIN
+      SELECT oid, done INTO own, earlier FROM {records} JOIN pg_largeobject_metadata USING (oid)
+        WHERE {is_same} AND (deleted, options) = ({deleted}, {options}) AND pg_has_role(lomowner, 'USAGE') LIMIT 1;
+      IF own IS NULL THEN
+        own := pg_catalog.lo_create(0);
+        -- Otherwise pg_dump would fail for other roles.
+        EXECUTE pg_catalog.format('GRANT SELECT ON LARGE OBJECT %s TO PUBLIC', own);
+      END IF;
+      EXECUTE (SELECT pg_catalog.format('COMMENT ON LARGE OBJECT %s IS %L', own,
+          {words}::text || (coalesce(earlier, '{{}}') OPERATOR(pg_catalog.+) ranges)::text)
+        FROM (SELECT coalesce(pg_catalog.range_agg(int8range(first, last + 1)), '{{}}') AS ranges
+          FROM (SELECT min(n) AS first, max(n) AS last FROM (SELECT n, n - row_number() OVER (ORDER BY n) AS run
+            FROM undo_plan WHERE t = {number} AND action <> 'skip') u GROUP BY run) u) u);
+    END;"""
+
+
+class Record:
+    """The SQL for the records of one table, once its changes are counted."""
+
+    def __init__(self, target: Target, order: Order) -> None:
+        self._target, period = target, order.stretches[0]
+        commits = order.commits or [(order.xid, period.start)] * bool(order.xid)
+        ranges = [(lsn, lsn + 1) for _, lsn in sorted(commits, key=lambda one: one[1])] or [(period.start, period.end)]
+        self._commits = "{" + ",".join(f"[{start},{end})" for start, end in ranges) + "}"
+        self._prefix = f"neon undo {order.before.timeline} {target.first_oid} "
+        key = sorted(target.first_key)  # it decides the order of the changes
+        self._deleted = f"{target.counts.deleted}/{_digest(key)}"
+        self._options = _digest([key, target.counts.total, sorted(order.columns), sorted(order.except_columns) if key else []])
+        pattern = f"^{self._prefix}({_RANGES}) ([0-9]{{1,18}}/[0-9a-f]+) ([0-9a-f]+) ({_RANGES})$"
+        self._records = _RECORDS.format(pattern=literal(pattern), prefix=literal(self._prefix))
+        self._is_same = f"commits OPERATOR(pg_catalog.=) '{self._commits}'::int8multirange"
+
+    @property
+    def done(self) -> str:
+        """A multirange of the changes that earlier runs have applied, or null."""
+        deleted = f"int8multirange(int8range(1, least(count, {self._target.counts.deleted}) + 1))"
+        own = f"CASE WHEN options = '{self._options}' THEN done ELSE done OPERATOR(pg_catalog.*) {deleted} END"
+        return f"(SELECT pg_catalog.range_agg({own}) FROM {self._records} WHERE {self._is_same})"
+
+    @property
+    def objection(self) -> str:
+        """A query of the reason for refusing, if an earlier undo has taken back some of these rows in another way."""
+        label, has_deleted = self._target.table.label, self._target.counts.deleted > 0
+        text = literal(f"an earlier undo of {label} has taken back some of these transactions: name only the others, or repeat")
+        advice = " that undo as it was. To apply them a second time, first run SELECT lo_unlink("
+        return (
+            f"SELECT {text}::text || '{advice}'::text || oid::text || ')'::text FROM {self._records}"
+            f" WHERE done::text <> '{{}}' AND CASE WHEN {self._is_same}"
+            f" THEN {has_deleted} AND count > 0 AND deleted <> '{self._deleted}'"
+            f" ELSE commits OPERATOR(pg_catalog.&&) '{self._commits}'::int8multirange END LIMIT 1"
+        )
+
+    @property
+    def check(self) -> str:
+        """PL/pgSQL. It waits for another session that is applying an undo of this table."""
+        return (
+            f"PERFORM pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtextextended({literal(self._prefix)}, 0));\n"
+            f"DECLARE why text := ({self.objection});\n"
+            "BEGIN IF why IS NOT NULL THEN RAISE 'nothing was undone: %', why; END IF; END;"
+        )
+
+    @property
+    def writing(self) -> str:
+        """PL/pgSQL that adds the changes of ``undo_plan`` that were not skipped."""
+        return _WRITING.format(
+            records=self._records,
+            is_same=self._is_same,
+            deleted=literal(self._deleted),
+            options=literal(self._options),
+            words=literal(f"{self._prefix}{self._commits} {self._deleted} {self._options} "),
+            number=self._target.number,
+        )
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:16]
