@@ -12,6 +12,9 @@ from functools import partial
 import psycopg
 import pytest
 
+from neon_services.ground.auth import Scope
+from neon_services.local import services
+from tests.support.cluster import free_port
 from tests.support.control_plane_support import LikeLocal, Project
 from tests.waiting import wait_until
 
@@ -116,3 +119,13 @@ def test_a_request_has_the_settings_that_a_login_would_have(project, http):
     assert http("frozen", "show transaction_read_only") == [{"transaction_read_only": "off"}]
     project.query("alter database frozen set default_transaction_read_only = on")
     assert http("frozen", "show transaction_read_only") == [{"transaction_read_only": "on"}]
+
+
+def test_the_control_plane_tells_a_proxy_of_the_others(whole):
+    def peers(port):
+        return services.http("GET", f"{whole.control.url}/proxy/api/v1/moves?port={port}", token=whole.token(Scope.PROXY))[
+            "peers"
+        ]
+
+    argv, free = whole.control.proxy.argv, free_port()
+    wait_until(lambda: peers(free) == [argv[argv.index("--http") + 1]], "the running proxy to be listed")
