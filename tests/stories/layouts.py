@@ -4,7 +4,7 @@ from tests.stories.cluster import Groups
 
 SERVERS = ("one", "two", "three")
 #: One list for all stories with Prometheus or HAProxy, so that they share a mirror of packages.
-MORE_PACKAGES = "haproxy,prometheus,prometheus-node-exporter"
+MORE_PACKAGES = "age,haproxy,prometheus,prometheus-node-exporter"
 
 #: As init.yml has them.
 EVERY_SERVICE: Groups = {
