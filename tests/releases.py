@@ -17,8 +17,6 @@ RELEASES = {
     "0.6.0": "982bf42f",
     "0.7.0": "1289e0e4",
 }
-#: Those whose Python names stay. Newer names are internal (docs/operate/upgrade.md).
-WITH_PUBLIC_NAMES = [RELEASES[version] for version in ("0.1.0", "0.2.0", "0.3.0")]
 _PRINT_LIBRARIES = "import sysconfig; print(sysconfig.get_path('purelib'))"
 
 

@@ -73,7 +73,6 @@ def _commands(tree: Path) -> Iterator[str]:
     for module, source in _sources(tree):
         if module.endswith(".__main__") or re.search(r'(?s)ArgumentParser\(.*if __name__ == "__main__"', source):
             yield f"command python-m {module.removesuffix('.__main__')}"
-        yield from (f"command python-m {former}" for former in re.findall(r'run_moved\("([\w.]+)"', source))
         if "ArgumentParser(" in source:
             owner = _owner(module)
             yield from (f"flag {owner} {flag}" for flag in re.findall(r'"(--[a-z][a-z0-9_-]*|-[a-zA-Z])"', source))

@@ -8,7 +8,7 @@ from tests.shards import REPOSITORY
 
 _PACKAGES = ("neon_services", "simulation", "tests", "lab", "debian_images", "module_utils")
 #: They name modules and test nothing in a shard, or `make check` runs them anyway.
-_IGNORED = ("neon_services/compat/", "tests/benchmarks/", "tests/shards/", "tests/unit/")
+_IGNORED = ("tests/benchmarks/", "tests/shards/", "tests/unit/")
 _MENTION = re.compile(rf"\b((?:{'|'.join(_PACKAGES)})(?=\.| import )[\w.]*)(?: import (\([^)]*\)|.*))?")
 
 

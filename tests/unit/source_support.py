@@ -1,19 +1,9 @@
-"""Names in the source, and those of the releases."""
+"""Names in the source."""
 
 import ast
 import gc
 from collections.abc import Iterator
-from importlib import import_module
 from pathlib import Path
-
-
-def old(path):
-    return import_module(f"neon_services.{path}")
-
-
-def ids():
-    names = old("ground.ids")
-    return old("pageserver.shard").TenantShardId(names.TenantId(bytes(range(16)))), names.TimelineId(bytes(15) + b"\7")
 
 
 def imported_names(path: Path) -> Iterator[str]:

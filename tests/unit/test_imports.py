@@ -41,19 +41,7 @@ def imported(path: Path) -> list[tuple[str, ...]]:
 
 def test_the_list_of_packages_is_complete() -> None:
     found = {path.parent.name for path in REPOSITORY.glob("neon_services/*/__init__.py")}
-    assert found == {*PACKAGES, "compat"}
-
-
-def test_no_service_uses_the_names_of_former_releases() -> None:
-    """Only the top package imports compat, to install the importer that applies its tables."""
-    users = [
-        f"{path.relative_to(REPOSITORY)} imports {'.'.join(parts)}"
-        for package in PACKAGES
-        for path in (REPOSITORY / "neon_services" / package).rglob("*.py")
-        for parts in imported(path)
-        if parts[0] == "compat"
-    ]
-    assert not users
+    assert found == set(PACKAGES)
 
 
 @pytest.mark.parametrize("package", PACKAGES)

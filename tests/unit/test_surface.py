@@ -17,6 +17,8 @@ from tests.releases import RELEASES, released_tree
 from tests.surface import REPOSITORY, listed, surface
 
 PROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
+#: The changelog of 0.8.0 names their replacements.
+WITHDRAWN = {"command python-m neon_services.simulation", "command python-m neon_services.compute.walproposer_main"}
 
 
 def test_the_tree_offers_exactly_what_is_listed():
@@ -59,7 +61,7 @@ def test_everything_of_a_release_is_listed(version):
     offered = surface(released_tree(RELEASES[version]))
     kinds = {"variable", "role", "tag", "playbook", "module", "argument", "command", "flag", "route", "metric", "make"}
     assert kinds <= {line.split()[0] for line in offered}
-    assert offered - listed() == set()
+    assert offered - listed() <= WITHDRAWN
 
 
 @pytest.mark.long
@@ -81,14 +83,3 @@ def test_each_version_has_a_section_with_upgrade_steps():
 @pytest.mark.parametrize("command", PROJECT["scripts"])
 def test_every_command_says_its_version(command):
     assert __version__ in subprocess.check_output([Path(sys.executable).with_name(command), "--version"], text=True).split()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("module", "arguments", "answer"),
-    [("simulation", ["--quiet", "1"], "commit"), ("compute.walproposer_main", ["--version"], f"walproposer {__version__}")],
-)
-def test_a_moved_command_runs_with_a_note(module, arguments, answer):
-    argv = [sys.executable, "-m", f"neon_services.{module}", *arguments]
-    done = subprocess.run(argv, cwd="/", text=True, capture_output=True, check=True)
-    assert answer in done.stdout and "is deprecated" in done.stderr

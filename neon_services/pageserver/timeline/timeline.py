@@ -77,7 +77,7 @@ class WalSource(Protocol):
         """Return when all WAL that the safekeeper has by now is ingested. Raises LsnTimeout."""
 
 
-@dataclass  # no slots: compat/ keeps a field of release 0.1.0 on it
+@dataclass
 class TimelineResources:
     """What a timeline needs from tenant and process."""
 

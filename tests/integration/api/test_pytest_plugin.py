@@ -167,6 +167,4 @@ def test_other_projects_load_nothing_of_the_services():
     script = "import sys, pytest; known = set(sys.modules); import neon_services.pytest_plugin.plugin"
     loaded = subprocess.check_output([sys.executable, "-c", f"{script}; print(*set(sys.modules) - known)"], text=True).split()
     others = {name for name in loaded if name.partition(".")[0] not in sys.stdlib_module_names}
-    assert {name for name in others if not name.startswith(("neon_services.pytest_plugin", "neon_services.compat"))} == {
-        "neon_services"
-    }
+    assert {name for name in others if not name.startswith("neon_services.pytest_plugin")} == {"neon_services"}

@@ -12,7 +12,6 @@ from typing import Any
 import psycopg
 import pytest
 
-from neon_services.compat.safekeeper_openapi import NEEDS, document
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http_access import Needs, needs
 from neon_services.ground.ids import TenantTimelineId, TimelineId
@@ -22,6 +21,7 @@ from neon_services.protocols.replication_stream import XLogData, parse_sender_me
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP, MembershipConfiguration, ProposerGreeting
 from tests.credentials import TokenKey
 from tests.support.cluster import http
+from tests.support.declared_scopes import SAFEKEEPER_NEEDS, document
 from tests.support.membership_support import SEGMENT, START, create, members, proposer
 from tests.support.safekeeper_support import dead, new_ttid, until
 from tests.support.secure_support import SecureFleet, secure_fleet
@@ -105,7 +105,7 @@ async def test_every_endpoint_with_every_token(timelines: Timelines) -> None:
     body = f'{{"tenant_id": "{own.tenant_id}"}}'.encode()
     for path, operations in document()["paths"].items():
         for method, (name, token) in itertools.product(map(str.upper, operations), timelines.tokens.items()):
-            needed = needs(NEEDS, method, path)
+            needed = needs(SAFEKEEPER_NEEDS, method, path)
             accepted = name == "safekeeperdata" or (name == "tenant" and needed is Needs.TENANT)
             if accepted and (method == "DELETE" or "backup_partial" in path or "term_bump" in path):
                 continue  # these would be carried out

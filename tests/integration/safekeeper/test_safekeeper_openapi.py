@@ -16,13 +16,13 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from neon_services.compat.safekeeper_openapi import document
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration
 from neon_services.safekeeper.api.http_api import HttpApi
 from neon_services.safekeeper.config import SafekeeperConfig
 from neon_services.safekeeper.diagnostics.debug_http import MAX_SECONDS
 from neon_services.safekeeper.timelines import Timelines
 from tests.support.cluster import http
+from tests.support.declared_scopes import document
 from tests.support.membership_support import SEGMENT, START, create, members, proposer
 from tests.support.safekeeper_support import Fleet, new_ttid, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker

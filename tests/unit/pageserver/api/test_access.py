@@ -8,12 +8,12 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from neon_services.compat.pageserver_scopes import NEEDS
 from neon_services.ground.auth import KeyRing, Scope
 from neon_services.ground.http import json_response, serve
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.pageserver.api.http_api import ManagementApi
 from tests.credentials import TokenKey
+from tests.support.declared_scopes import PAGESERVER_NEEDS
 from tests.unit.pageserver.engine_fixtures import Engine
 
 TENANT, OTHER = TenantId.generate(), TenantId.generate()
@@ -73,7 +73,7 @@ async def test_every_route_with_every_token(tmp_path: Path) -> None:
     async with serving(tmp_path, key) as (application, url), aiohttp.ClientSession(trust_env=False) as session:
         resources = [(route.method, route.resource) for route in application.router.routes()]
         routes = {(method, resource.canonical) for method, resource in resources if resource is not None and method != "HEAD"}
-        assert routes - {("GET", "/v1/tenant/{shard}/forgotten")} == NEEDS.keys() and own | OPEN <= routes
+        assert routes - {("GET", "/v1/tenant/{shard}/forgotten")} == PAGESERVER_NEEDS.keys() and own | OPEN <= routes
         for method, path in sorted(routes):
             for name, token in tokens.items():
                 headers = {} if token is None else {"Authorization": f"Bearer {token}"}

@@ -118,7 +118,7 @@ async def test_a_pass_follows_the_last_one_when_its_time_has_come(tmp_path: Path
         flip(300)(layer.path, layer.path)
         async with asyncio.timeout(20):
             # opened, too: damage that comes before that seems to be the object's
-            while layer.file_now() is None or layer.path.read_bytes() != good:  # noqa: ASYNC110 - a file says so
+            while layer._file is None or layer.path.read_bytes() != good:  # noqa: ASYNC110 - a file says so
                 await asyncio.sleep(0.01)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)

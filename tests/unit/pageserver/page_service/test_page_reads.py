@@ -8,18 +8,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from neon_services.compat.page_copies import copy_images
-from neon_services.ground import linux
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag, relation_block
-from neon_services.pageserver.layers import block_values
 from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
-from neon_services.pageserver.page_service.requests import PageRequests
-from neon_services.pageserver.read import oracle
 from neon_services.pageserver.read.reconstruct import RedoFailed
 from neon_services.pageserver.timeline.timeline import Timeline
-from neon_services.protocols import pagestream
 from neon_services.wal.redo import RedoRequest, RedoResult, RedoStatus
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 from tests.unit.pageserver.page_service.thread_fixtures import oracle_values
@@ -27,12 +21,6 @@ from tests.waiting import eventually
 
 BLOCKS = 200
 HI, FIRST_LO = relation_block(RelTag(1663, 5, 16384, 0), 0)
-
-
-@pytest.fixture(autouse=True)
-def files_are_in_the_page_cache(monkeypatch):
-    """``page_now`` gives up on a block that the kernel has just evicted, which it may do at any time."""
-    monkeypatch.setattr(linux, "RWF_NOWAIT", 0)
 
 
 async def _overwrite(requests: Sequence[RedoRequest]) -> list[RedoResult]:
@@ -55,28 +43,19 @@ def write_pages(timeline: Timeline, rng: random.Random, blocks: Sequence[int], k
     timeline.ingest(ValueBatch.build(rows), lsn, timeline.last_record_lsn)
 
 
-async def _compare(timeline: Timeline, blocks: Sequence[int], lsn: int) -> tuple[int, int]:
-    """How many pages could be had at once, one by one and as neighbours."""
+async def _compare(timeline: Timeline, blocks: Sequence[int], lsn: int) -> int:
+    """How many of the pages could be read."""
     key_hi, key_lo = np.full(len(blocks), HI, np.uint64), np.array([FIRST_LO + block for block in blocks], np.uint64)
     expected = await oracle_values(timeline, key_hi, key_lo, lsn)
     room = np.zeros((len(blocks), PAGE_SIZE + 47), np.uint8)  # as in an answer: pages with something between them
     errors = await timeline.read_pages(key_hi, key_lo, lsn, room[:, 47:])
     assert not room[:, :47].any()
-    one_by_one = together = 0
-    if list(blocks) == list(range(blocks[0], blocks[0] + len(blocks))):
-        again = np.zeros_like(room)
-        if timeline.pages_now(HI, int(key_lo[0]), lsn, again[:, 47:]):
-            assert not errors and np.array_equal(room, again)
-            together = len(blocks)
     for number, value in enumerate(expected):
-        now = timeline.page_now(HI, int(key_lo[number]), lsn)
         if isinstance(value, bytes):
             assert number not in errors and room[number, 47:].tobytes() == value
-            assert now in (None, value)
-            one_by_one += now is not None
         else:
-            assert type(errors[number]) is type(value) and now is None
-    return one_by_one, together
+            assert type(errors[number]) is type(value)
+    return len(blocks) - len(errors)
 
 
 @pytest.mark.long
@@ -85,7 +64,7 @@ async def test_all_ways_to_a_page_lead_to_the_same(tmp_path: Path):
     engine = Engine(tmp_path)
     timeline = await make_timeline(engine)
     write_pages(timeline, rng, range(BLOCKS - 10))  # ten blocks are missing
-    first, at_once = timeline.last_record_lsn, np.zeros(2, int)
+    first, read = timeline.last_record_lsn, 0
     for step in range(60):
         write_pages(timeline, rng, rng.sample(range(BLOCKS - 10), rng.choice((1, 5))), rng.choice((IMAGE, WAL, WAL)))
         if step % 7 == 3:
@@ -94,9 +73,9 @@ async def test_all_ways_to_a_page_lead_to_the_same(tmp_path: Path):
             await create_image_layers(timeline)
         start = rng.randrange(BLOCKS - 64)
         for blocks in (range(start, start + 64), rng.choices(range(BLOCKS), k=20), [start]):
-            at_once += await _compare(timeline, blocks, rng.randint(first, timeline.last_record_lsn))
-            at_once += await _compare(timeline, blocks, timeline.last_record_lsn)
-    assert at_once.min() > 100
+            read += await _compare(timeline, blocks, rng.randint(first, timeline.last_record_lsn))
+            read += await _compare(timeline, blocks, timeline.last_record_lsn)
+    assert read > 100
     await engine.crash()
 
 
@@ -144,18 +123,15 @@ async def test_a_damaged_page_is_never_served(tmp_path: Path):
     write_pages(timeline, random.Random(2), range(BLOCKS))
     (layer, *_) = await create_image_layers(timeline)
     await timeline.uploads.wait()
-    assert await _compare(timeline, range(64), timeline.last_record_lsn) == (64, 64)
+    assert await _compare(timeline, range(64), timeline.last_record_lsn) == 64
     content = bytearray(layer.path.read_bytes())
     content[300_000] ^= 1
     layer.path.write_bytes(content)
-    damaged = [block for block in range(64) if timeline.page_now(HI, FIRST_LO + block, timeline.last_record_lsn) is None]
-    assert len(damaged) == 1
-    assert not timeline.pages_now(HI, FIRST_LO, timeline.last_record_lsn, np.zeros((64, PAGE_SIZE), np.uint8))
     key_hi, key_lo = np.full(64, HI, np.uint64), np.arange(FIRST_LO, FIRST_LO + 64, dtype=np.uint64)
     room = np.zeros((64, PAGE_SIZE), np.uint8)
     assert not await timeline.read_pages(key_hi, key_lo, timeline.last_record_lsn, room)
     assert engine.environment.damaged == 1
-    assert await _compare(timeline, range(64), timeline.last_record_lsn) == (64, 64)
+    assert await _compare(timeline, range(64), timeline.last_record_lsn) == 64
     await engine.crash()
 
 
@@ -172,7 +148,6 @@ async def test_pages_of_an_evicted_layer_come_from_the_bucket(tmp_path: Path):
     room = np.zeros((8, PAGE_SIZE), np.uint8)
     assert not await timeline.read_pages(key_hi, key_lo, timeline.last_record_lsn, room)
     assert not layer.resident and [row.tobytes() for row in room] == expected
-    assert timeline.page_now(HI, FIRST_LO, timeline.last_record_lsn) is None
     await engine.crash()
 
 
@@ -204,28 +179,3 @@ async def test_a_layer_that_was_damaged_before_its_upload_leaves_the_wal_to_safe
     assert timeline.last_record_lsn == uploaded and not newest.path.exists(), "from there WAL is received again"
     assert await timeline.get(HI, FIRST_LO, uploaded)
     await again.crash()
-
-
-async def test_the_methods_of_earlier_releases_still_read(tmp_path: Path):
-    engine = Engine(tmp_path)
-    timeline = await make_timeline(engine)
-    write_pages(timeline, random.Random(5), range(BLOCKS))
-    assert timeline.in_memory_layers()[0].may_have(HI, FIRST_LO + BLOCKS - 1, 2)
-    assert not timeline.in_memory_layers()[0].may_have(HI, FIRST_LO + BLOCKS, 2)
-    layer, *_ = await create_image_layers(timeline)
-    lsn, key_hi, key_lo = (
-        timeline.last_record_lsn,
-        np.full(4, HI, np.uint64),
-        np.arange(FIRST_LO, FIRST_LO + 4, dtype=np.uint64),
-    )
-    expected, search = await timeline.get_many(key_hi, key_lo, lsn), oracle.Search(key_hi, key_lo, lsn)
-    await timeline.layer_map.view.collect(search)
-    pages = np.zeros((4, PAGE_SIZE), np.uint8)
-    assert not len(await copy_images(search, pages)) and [page.tobytes() for page in pages] == expected
-    _, places = layer.file_now().places_now(search.pieces[0].hits.position, PAGE_SIZE)
-    assert places.dtype == block_values.PLACE_DTYPE and places["stored"].all()
-    assert len((await oracle.keys_in_range(timeline, (HI, FIRST_LO), (HI, FIRST_LO + 4), lsn))[0]) == 4
-    request = pagestream.encode_request(pagestream.Request(pagestream.GET_PAGE, lsn, lsn, (1663, 5, 16384, 0, 2), 1), 3)
-    await timeline.relations.size(RelTag(1663, 5, 16384, 0), lsn)
-    assert PageRequests(timeline, 3, 1).page_now(request).endswith(expected[2])
-    await engine.crash()

@@ -120,19 +120,6 @@ async def test_what_is_not_for_a_thread_comes_back(tmp_path: Path):
             assert (served, left) == (1, good[:cut])
 
 
-async def test_the_interface_of_release_0_2_0_still_serves_pages(tmp_path: Path):
-    async with thread_engine(tmp_path) as engine:
-        timeline = await engine.make_timeline(random.Random(6))
-        await create_image_layers(timeline)
-        lsn = timeline.last_record_lsn
-        pages = PageRequests(timeline, V3, 1).stored_pages(_message(3, lsn)[5:])
-        assert pages.asked_for(TAG, 4) and await pages.look_up()
-        _, answer, _ = await _ask(pages, [_message(4, lsn)])
-        assert [answer[-PAGE_SIZE:]] == await by_python(timeline, [4], lsn)
-        await engine.crash()
-        assert not timeline.stored_pages.at(lsn).asked_for(TAG, 4)
-
-
 class _Client:
     """A connection to the page service, and what it has answered."""
 

@@ -10,7 +10,6 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from neon_services.compat.safekeeper_openapi import NEEDS, document
 from neon_services.ground.auth import KeyRing, Scope
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import json_response, serve
@@ -25,6 +24,7 @@ from neon_services.safekeeper.main import make_parser
 from neon_services.safekeeper.peer_client import PeerError
 from neon_services.safekeeper.timelines import Timelines
 from tests.credentials import TokenKey
+from tests.support.declared_scopes import SAFEKEEPER_NEEDS, document
 
 TENANT, OTHER = TenantId.generate(), TenantId.generate()
 TIMELINE = TimelineId.generate()
@@ -98,15 +98,15 @@ def routes(tmp_path: Path) -> set[tuple[str, str]]:
 
 def test_every_route_has_said_who_may_use_it(tmp_path: Path) -> None:
     for method, path in routes(tmp_path):
-        assert needs(NEEDS, method, path) is not None, f"{method} {path} would be closed to everybody"
+        assert needs(SAFEKEEPER_NEEDS, method, path) is not None, f"{method} {path} would be closed to everybody"
 
 
 def test_the_table_is_the_contract() -> None:
     for line in CONTRACT.strip().splitlines():
         letter, method, path = line.split()
-        assert NEEDS[method, path] is LETTERS[letter], line
+        assert SAFEKEEPER_NEEDS[method, path] is LETTERS[letter], line
     told = {(method, path) for _, method, path in (line.split() for line in CONTRACT.strip().splitlines())}
-    extra = {(method, path): needed for (method, path), needed in NEEDS.items() if (method, path) not in told}
+    extra = {(method, path): needed for (method, path), needed in SAFEKEEPER_NEEDS.items() if (method, path) not in told}
     assert extra == {
         ("GET", "/profile/cpu"): Needs.NOTHING,
         ("GET", "/profile/heap"): Needs.NOTHING,
@@ -133,7 +133,7 @@ async def test_every_route_with_every_token(tmp_path: Path) -> None:
     body = json.dumps({"tenant_id": str(TENANT), "timeline_id": str(TIMELINE)})
     async with serving(tmp_path, key) as url, aiohttp.ClientSession(trust_env=False) as session:
         for method, path in sorted(routes(tmp_path)):
-            needed = needs(NEEDS, method, path)
+            needed = needs(SAFEKEEPER_NEEDS, method, path)
             for name, token in tokens.items():
                 headers = {} if token is None else {"Authorization": f"Bearer {token}"}
                 data = body if path == "/v1/tenant/timeline" and method == "POST" else "{}"
@@ -202,7 +202,7 @@ def test_the_document_tells_of_tokens(tmp_path: Path) -> None:
     assert described["components"]["securitySchemes"]["token"]["scheme"] == "bearer"
     for path, operations in described["paths"].items():
         for method, operation in operations.items():
-            closed = needs(NEEDS, method.upper(), path) is not Needs.NOTHING
+            closed = needs(SAFEKEEPER_NEEDS, method.upper(), path) is not Needs.NOTHING
             assert operation["security"] == ([{"token": []}] if closed else [])
             assert ({"401", "403"} <= set(operation["responses"])) is closed
 

@@ -1,1 +1,0 @@
-"""Names that a release offered, as thin layers over today's code. No service uses them."""
