@@ -41,7 +41,7 @@ def step(project, tmp_path_factory):
     _install(place := tmp_path_factory.mktemp("drivers"))
     project.sql(_SCHEMA)
     info, done = conninfo_to_dict(project.root), []
-    where = f"127.0.0.1:{info['port']}/neondb?sslmode=require&options=endpoint%3D{project.endpoint_id}"
+    where = f"127.0.0.1:{info['port']}/neondb?sslmode=require&channel_binding=require&options=endpoint%3D{project.endpoint_id}"
     environment = os.environ | {"URI": f"postgresql://root:{info['password']}@{where}", "SETUP": _SETUP, "STEP": _STEP}
     environment |= {"PYTHONPATH": str(place), "NODE_PATH": str(place / "node_modules")}
     jdbc = f"jdbc:postgresql://{where}&user=root&password={info['password']}"
