@@ -101,6 +101,21 @@ def test_a_wildcard_covers_only_the_columns_that_existed_when_it_was_given(team)
     assert "refresh it with masking_rules" in team.refused("POST", refresh)[1]
 
 
+def test_a_wildcard_does_not_cover_other_data_under_a_name_that_it_covered(team):
+    team.api("PATCH", team.of(), {"branch": {"protected": False, "owners_only": False}})
+    columns = "places place[], login text, upper_login text generated always as (upper(login)) stored, n int"
+    team.sql("create type place as (town text)", "alter table t add note text", f"create table u ({columns})")
+    refresh = f"{team.of(staging_of(team, team.whole.control.key, masking_rules=_RULES))}/anonymize"
+    team.sql("alter table t drop note", "alter table t rename email to note", "alter table t add email text")
+    team.sql(
+        "alter type place add attribute street text", "alter table u alter upper_login drop expression, alter n type bigint"
+    )
+    changed = "neondb.public.t_1.note, neondb.public.u.places, neondb.public.u.upper_login: review"
+    with pytest.raises((AssertionError, OSError)):
+        call(team, team.whole.control.key, "POST", refresh)
+    assert changed in str(team.api("GET", f"{team.path}/operations"))
+
+
 def test_what_a_developer_may_do_depends_on_the_approval(team):
     staging, developer = staging_of(team, team.whole.control.key, masking_rules=_RULES), key_of(team, role="developer")
     schema_only = f"{team.path}/branches", {"branch": {"init_source": "schema-only"}}

@@ -29,12 +29,18 @@ WITH RECURSIVE copied AS (
 """
 _COLUMNS = f"""{_COPIED}, lineage(child, ancestor, distance) AS (
     SELECT oid, oid, 0 FROM copied WHERE relkind <> 'S'
-    UNION SELECT child, inhparent, distance + 1 FROM lineage JOIN pg_inherits ON inhrelid = ancestor)
+    UNION SELECT child, inhparent, distance + 1 FROM lineage JOIN pg_inherits ON inhrelid = ancestor
+), part(whole, type, place) AS (
+    SELECT oid, oid, '' FROM pg_type WHERE oid IN (SELECT atttypid FROM pg_attribute JOIN copied ON oid = attrelid)
+    UNION SELECT whole, inside.type, place || inside.step FROM part JOIN pg_type y ON y.oid = part.type, LATERAL (
+        SELECT atttypid, '.' || attnum FROM pg_attribute WHERE attrelid = y.typrelid AND attnum > 0 AND NOT attisdropped
+        UNION SELECT greatest(y.typelem, y.typbasetype), '' WHERE y.typelem <> 0 OR y.typbasetype <> 0) inside(type, step)
+), shape AS (SELECT whole, string_agg(DISTINCT place, ' ' ORDER BY place) AS parts FROM part GROUP BY 1)
 SELECT t.nspname, t.relname, a.attname, a.attgenerated <> '', t.relkind = 'r',
-    json_agg(json_build_array(p.nspname, p.relname, distance))
+    json_agg(json_build_array(p.nspname, p.relname, distance, concat_ws(' ', ancestor, same.attnum, same.attgenerated, parts)))
 FROM lineage JOIN copied t ON t.oid = child JOIN copied p ON p.oid = ancestor
 JOIN pg_attribute a ON a.attrelid = child AND a.attnum > 0 AND NOT a.attisdropped
-JOIN pg_attribute same ON same.attrelid = ancestor AND same.attname = a.attname
+JOIN pg_attribute same ON same.attrelid = ancestor AND same.attname = a.attname JOIN shape ON whole = same.atttypid
 GROUP BY 1, 2, 3, 4, 5
 """
 # Rows enter through the root, because a masked key may belong to another partition.
@@ -67,7 +73,13 @@ async def columns_of(server: Server, database: str) -> list[Column]:
         found = await (await admin.execute(_COLUMNS)).fetchall()
         sequences = await (await admin.execute(_SEQUENCES)).fetchall()
     return [Column((database, schema, name, _POSITION), {}, is_stored=False) for _, schema, name, _ in sequences] + [
-        Column((database, schema, table, name), {(database, s, t, name): n for s, t, n in lineage if n}, generated, stored)
+        Column(
+            (database, schema, table, name),
+            {(database, s, t, name): distance for s, t, distance, _ in lineage if distance},
+            generated,
+            stored,
+            {(database, s, t, name): identity for s, t, _, identity in lineage},
+        )
         for schema, table, name, generated, stored, lineage in found
     ]
 

@@ -8,7 +8,7 @@ import base64
 import hashlib
 import itertools
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from neon_services.compute.jobs.copying.clients import CopyRefused
 from neon_services.protocols.branch_copy import ANY, Rule
@@ -26,6 +26,15 @@ class Column:
     inherits: dict[Path, int]  #: the same column in the table's ancestors, each with its distance
     is_generated: bool = False
     is_stored: bool = True  #: False in a partitioned table
+    #: For its own path and each ancestor's: a text that differs for another column of that name, or one with other parts.
+    identities: dict[Path, str] = field(default_factory=dict)
+
+    def digest(self, path: Path) -> str:
+        return _digest((*path, self.identities[path]) if path in self.identities else path)
+
+    def is_among(self, approved: set[str]) -> bool:
+        """Releases before 0.8.0 stored the digests of names alone."""
+        return any(self.digest(path) in approved or _digest(path) in approved for path in (self.path, *self.inherits))
 
 
 def _digest(path: Path) -> str:
@@ -34,7 +43,7 @@ def _digest(path: Path) -> str:
 
 def digests(columns: Iterable[Column]) -> str:
     """For the control plane's log, which would take ten times as much for the names."""
-    return " ".join(sorted({_digest(column.path) for column in columns if not column.inherits.keys() - {column.path}}))
+    return " ".join(sorted({column.digest(column.path) for column in columns if not column.inherits.keys() - {column.path}}))
 
 
 def assign_rules(rules: Sequence[Rule], columns: Sequence[Column], approved_columns: str | None = None) -> dict[Path, Rule]:
@@ -54,9 +63,9 @@ def assign_rules(rules: Sequence[Rule], columns: Sequence[Column], approved_colu
     if approved_columns is not None:
         approved = set(approved_columns.split())
         kept = (column for column, rule in found if rule and ANY in rule.path and not column.is_generated)
-        newer = (column.path for column in kept if approved.isdisjoint(map(_digest, (column.path, *column.inherits))))
+        newer = (column.path for column in kept if not column.is_among(approved))
         fix = "review them, then refresh the branch with masking_rules, or have an owner approve the rules again"
-        _refuse(newer, "a wildcard does not cover these columns, which are newer than it is", fix)
+        _refuse(newer, "a wildcard does not cover these columns, which are newer than it is or have changed", fix)
     return {column.path: rule for column, rule in found if rule and not column.is_generated}
 
 
