@@ -369,3 +369,16 @@ def test_the_commands_of_the_manual(whole, shop, tmp_path):
     assert "100 deleted; 100 already undone" in run(documented("sudo neon-admin undo shop ID --apply"))
     assert "Showing 20 of 100 changed rows" in run(documented("sudo neon-admin diff-data shop"))
     assert "Undid 0 rows" in run("sudo neon-admin undo shop --apply ID")  # an ID may follow an option
+
+
+def test_a_dropped_table_returns_to_no_new_readers(shop):
+    shop.sql("create role web login password 'web'", "create table notes as select 1 as n", "create table diary as table notes")
+    shop.sql("alter table diary enable row level security", "alter default privileges grant select on tables to web, public")
+    shop.sql(undo(shop, commit(shop, "drop table notes, diary"))["sql"])
+    asked = "select relname, has_table_privilege('web', oid, 'select'), relrowsecurity from pg_class"
+    asked += " where relname in ('diary', 'notes') order by 1"
+    assert shop.sql(asked) == [
+        ("diary", False, True),
+        ("notes", False, False),
+    ]
+    assert shop.sql("table notes union all table diary") == [(1,), (1,)]

@@ -44,7 +44,7 @@ _READING |= {"default_transaction_isolation": r"read\ committed", "standard_conf
 FIRST_USER_OID = 16384
 _TABLES = """
 SELECT json_build_object('oid', c.oid::bigint, 'file', pg_relation_filenode(c.oid)::bigint, 'schema', nspname, 'name', relname,
-  'label', format('%I.%I', nspname, relname), 'is_logged', relpersistence = 'p',
+  'label', format('%I.%I', nspname, relname), 'is_logged', relpersistence = 'p', 'has_row_security', relrowsecurity,
   'ancestors', array(SELECT relid::text FROM pg_partition_ancestors(c.oid) WHERE relid <> c.oid),
   'parents', array(WITH RECURSIVE up(oid) AS (SELECT c.oid WHERE NOT relispartition
     UNION SELECT inhparent FROM pg_inherits, up WHERE inhrelid = up.oid) SELECT oid::regclass::text FROM up WHERE oid <> c.oid),
@@ -97,6 +97,7 @@ class Table(msgspec.Struct, frozen=True):
     key: tuple[int, ...]
     parents: tuple[str, ...]  #: by inheritance, as a hypertable is of its chunks; ``ancestors`` are those of a partition
     extension: str | None  #: that it is a member of
+    has_row_security: bool = False
 
     @property
     def is_system(self) -> bool:

@@ -111,6 +111,12 @@ EXCEPTION WHEN lock_not_available OR deadlock_detected OR serialization_failure
   {escalation}
 END; END LOOP;
 END"""
+#: The dropped table may not have had what ALTER DEFAULT PRIVILEGES gives to a new one.
+_REVOKE_DEFAULT_GRANTS = """DECLARE reader text; BEGIN
+FOR reader IN SELECT DISTINCT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::pg_catalog.regrole::text END
+    FROM pg_catalog.pg_class c, pg_catalog.aclexplode(relacl) WHERE c.oid = {table}::pg_catalog.regclass AND grantee <> relowner
+LOOP EXECUTE 'REVOKE ALL ON ' || {table} || ' FROM ' || reader; END LOOP;
+END"""
 
 
 def storing(target: Target, option: str) -> Iterator[str]:
@@ -126,6 +132,9 @@ def creation(target: Target) -> Iterator[str]:
     if target.is_dropped:
         columns = ", ".join(f"{quoted(one.name)} {one.type}{one.collation}" for one in target.attributes)
         yield f"CREATE TABLE {target.table.label} ({columns});"
+        yield block(_REVOKE_DEFAULT_GRANTS.format(table=literal(target.table.label)))
+        if target.table.has_row_security:  # without its policies, that hides all rows from all but the owner
+            yield f"ALTER TABLE {target.table.label} ENABLE ROW LEVEL SECURITY;"
 
 
 def switches_of(target: Target, *, fire_triggers: bool) -> list[Switch]:
