@@ -152,7 +152,11 @@ class ControlPlane:
         """Where the endpoint runs; it is started if it does not. Raises Refusal, NotNow or Unanswered."""
         # A cold start is slow, too, and must be waited for: Postgres listens before it is ready. The question for the
         # allowed addresses starts nothing, so it is slow only when the control plane or its bucket is.
-        return await self._computes.get(target, lambda _: self._allowed.is_slow(target.endpoint))
+        compute = await self._computes.get(target, lambda _: self._allowed.is_slow(target.endpoint))
+        # A compute of the past learns today's passwords only from this question.
+        if any(word.startswith(("neon_lsn:", "neon_timestamp:")) for word in target.options.split()):
+            self._computes.forget(target, compute)
+        return compute
 
     async def verifier(self, endpoint: str, role: str) -> str:
         """What a running endpoint has of a role's password. Raises Refusal, NotNow or Unanswered.

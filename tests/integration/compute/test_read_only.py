@@ -267,6 +267,7 @@ def test_the_past_by_lsn_and_by_time(whole, project):
 def test_the_past_takes_the_present_password(project):
     project.query("create table t as select 1 as i")
     old, ((lsn,),) = project.uri(), project.query("select pg_current_wal_flush_lsn()::text")
+    assert project.query("table t", uri=past(project, old, f"neon_lsn:{lsn}")) == [(1,)]
     project.api("POST", f"{project.path}/branches/{project.main}/roles/neondb_owner/reset_password")
     uri = make_conninfo(past(project, project.uri(), f"neon_lsn:{lsn}"), channel_binding="require")
     assert project.query("table t", uri=uri) == [(1,)]
