@@ -13,7 +13,7 @@ CHECK_TIMEOUT_S = 30.0
 REBUILD_SETTING = "neon_import.rebuild_indexes"
 # pg_depend omits built-in collations, so the query reads the indexes themselves. 100 is the OID of the default collation,
 # by which jsonb compares its strings.
-IN_USE = r"""
+IN_USE = """
 WITH RECURSIVE part (index, type, coll) AS (
     SELECT indexrelid, atttypid, attcollation
     FROM pg_index JOIN pg_attribute ON attrelid = indexrelid AND attnum <= indnkeyatts WHERE indexrelid >= 16384
@@ -26,7 +26,7 @@ WITH RECURSIVE part (index, type, coll) AS (
     SELECT index, CASE WHEN type = 'jsonb'::regtype THEN 100 ELSE coll END FROM part
   UNION
     SELECT indexrelid, string_to_table(found[1], ' ')::oid
-    FROM pg_index, regexp_matches(concat(indexprs, indpred), ':inputcollids? (?:\(o )?(\d+(?: \d+)*)', 'g') found
+    FROM pg_index, regexp_matches(concat(indexprs, indpred), ':inputcollids? (?:[(]o )?([0-9]+(?: [0-9]+)*)', 'g') found
 ), versions (coll, name, stored, actual) AS MATERIALIZED (
     SELECT 100::oid, 'default', datcollversion, pg_database_collation_actual_version(oid)
     FROM pg_database WHERE datname = current_database() AND datcollversion IS NOT NULL

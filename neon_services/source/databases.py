@@ -42,6 +42,8 @@ async def read_databases(login: Mapping[str, str], *, with_empty: bool) -> tuple
                 async with connect({**login, "dbname": database}) as session:
                     unlogged += (f"{database}.{name}" for name in await column(session, UNLOGGED, with_empty))
                     found += await rows(session, _COLLATIONS)
+            elif not is_template:
+                unlogged.append(f"{database}.*")
         except SourceError:
             async with connect(login):  # this fails if the cause is the server's shutdown
                 unlogged += [] if is_template else [f"{database}.*"]

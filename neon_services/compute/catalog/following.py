@@ -19,8 +19,11 @@ _ADVANCE_SEQUENCES = """
 SELECT format('SELECT setval(%1$s, m) FROM %2$s s, LATERAL (SELECT max(t.%3$I) FROM %4$s t '
     'WHERE t.%3$I BETWEEN s.last_value AND least(s.last_value + %5$s * 1e8, %6$s)::int8) AS found(m)',
     seqrelid, seqrelid::regclass, attname, attrelid::regclass, seqincrement, seqmax)
-FROM pg_sequence JOIN pg_depend ON classid = 'pg_class'::regclass AND objid = seqrelid AND refclassid = classid
-JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid
+FROM pg_sequence JOIN (
+    SELECT objid, refobjid, refobjsubid FROM pg_depend WHERE classid = 'pg_class'::regclass AND refclassid = classid
+    UNION SELECT refobjid, adrelid, adnum FROM pg_depend JOIN pg_attrdef d ON (d.tableoid, d.oid) = (classid, objid)
+    WHERE refclassid = 'pg_class'::regclass) feeds(sequence, relation, number) ON sequence = seqrelid
+JOIN pg_attribute ON attrelid = relation AND attnum = number
 WHERE seqincrement > 0 AND NOT seqcycle AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)
   AND EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indkey[0] = attnum AND indpred IS NULL)
 """

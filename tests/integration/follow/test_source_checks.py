@@ -5,8 +5,10 @@ import asyncio
 import pytest
 
 from neon_services.admin.source import Source
+from neon_services.compute.catalog.following import _ADVANCE_SEQUENCES
 from neon_services.compute.jobs.follow.collation_versions import host_version
 from neon_services.ground.errors import NeonError
+from neon_services.source.databases import read_databases
 from neon_services.source.logins import read_logins
 from neon_services.source.sessions import connect
 from neon_services.source.settings import read_settings
@@ -111,3 +113,19 @@ def test_a_host_that_is_not_loopback_must_offer_tls(whole, follow, sources):
     project = follow(source, login={"sslmode": None, "sslrootcert": ""})
     assert "SSL was required" in project.refused("PATCH", f"{project.path}/follow", {"source": {"host": "127.1"}})[1]
     project.api("PATCH", f"{project.path}/follow", {"source": {"host": "127.1", "sslmode": "disable"}})
+
+
+def test_only_a_closed_database_counts_as_unknown(source):
+    source.sql("create database closed allow_connections false", "alter database shop set standard_conforming_strings = off")
+    try:
+        login = {"host": str(source.sockets), "port": source.port, "user": "postgres", "dbname": "shop"}
+        assert asyncio.run(read_databases(login, with_empty=False))[0] == ["closed.*"]
+    finally:
+        source.sql("drop database closed", "alter database shop reset all")
+
+
+def test_a_sequence_that_no_column_owns_is_advanced_past_the_rows(source):
+    source.sql("create sequence numbers", "create table bills (id int primary key default nextval('numbers'))")
+    source.sql("insert into bills values (7)")
+    source.sql(*(statement for (statement,) in source.sql(_ADVANCE_SEQUENCES)))
+    assert source.sql("insert into bills default values returning id") == [(8,)]
