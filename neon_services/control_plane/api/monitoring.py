@@ -19,7 +19,7 @@ from neon_services.ground.validation import about
 from neon_services.protocols.usage import HISTORY_HOURS, LOG_CURSOR, LOG_LINES_MAX, Sample, Samples
 
 _DEFAULT_LINES = 200
-_PASSWORD = re.compile(r"""(\bpassword\s*)(?:[=$%]|(?:E|U&)?['"]).*|(://[^\s:@/]*:)[^\s@/]*(?=@)""", re.IGNORECASE)
+_PASSWORD = re.compile(r"""(\bpassword\s*)(?:[=$%]|(?:E|U&)?['"]).*|(://[^\s:@/]*:)[^\s/]*(?=@)""", re.IGNORECASE)
 
 
 class LogPagination(TypedDict, total=False):

@@ -10,14 +10,24 @@
 
 #include "tcop/tcopprot.h"
 
-#define WORD	"password"
+static const char *const words[] = {"password", "identified by", "postgres://", "postgresql://"};
 
 static emit_log_hook_type previous_emit_log = NULL;
 
+/* The first place after which the text may have a password. */
 static const char *
 find_word(const char *text)
 {
-	return text == NULL ? NULL : strcasestr(text, WORD);
+	const char *first = NULL;
+
+	for (size_t i = 0; text != NULL && i < lengthof(words); i++)
+	{
+		const char *found = strcasestr(text, words[i]);
+
+		if (found != NULL && (first == NULL || found < first))
+			first = found;
+	}
+	return first;
 }
 
 static void
@@ -29,6 +39,8 @@ log_without_password(ErrorData *entry)
 
 	if (previous_emit_log)
 		previous_emit_log(entry);
+	if (entry->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED && find_word(entry->detail_log) != NULL)
+		entry->detail_log = NULL;	/* it quotes the statements of all sessions, and the client's detail does not */
 	if (!entry->output_to_server || (entry->hide_stmt && entry->hide_ctx) ||
 		(word == NULL && find_word(entry->context) == NULL && find_word(entry->internalquery) == NULL))
 		return;
@@ -37,7 +49,9 @@ log_without_password(ErrorData *entry)
 		return;
 	shown = psprintf("The statement may contain a password, so only its beginning is logged: %.*s",
 					 word == NULL ? 0 : (int) (word - debug_query_string), word == NULL ? "" : debug_query_string);
-	if (entry->sqlerrcode == ERRCODE_SYNTAX_ERROR || entry->internalquery != NULL)
+	/* These messages quote a part of the statement, such as a malformed URI. */
+	if (entry->sqlerrcode == ERRCODE_SYNTAX_ERROR || entry->internalquery != NULL ||
+		entry->sqlerrcode == ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION)
 	{
 		/* The client gets the same message and internal query as the log, so the log needs another entry. */
 		entry->output_to_server = false;

@@ -232,6 +232,8 @@ def test_no_failed_statement_leaves_its_password_in_the_log(new_project):
         "alter role nobody password 'first line\nhunter2'",
         "do $$ begin execute format('alter role nobody password %s',\n'hunter2'); end $$",
         "select change('hunter2')",
+        "create user nobody identified by 'hunter2'",
+        "create subscription s connection 'postgresql://nobody:hunter2%@localhost' publication p",
     ):
         with pytest.raises(psycopg.ProgrammingError):
             project.sql(statement)

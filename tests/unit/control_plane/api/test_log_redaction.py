@@ -15,6 +15,7 @@ from neon_services.control_plane.api.monitoring import without_passwords
         ('PASSWORD "secret"', "PASSWORD [redacted]"),
         ("CONNECTION 'host=a password=secret'", "CONNECTION 'host=a password[redacted]"),
         ("'postgresql://r:secret@host/db'", "'postgresql://r:[redacted]@host/db'"),
+        ("'postgresql://r:a@secret@host/db'", "'postgresql://r:[redacted]@host/db'"),
         ('password authentication failed for user "r"', 'password authentication failed for user "r"'),
     ],
 )
