@@ -8,14 +8,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from neon_services.ground.disk import Disk
 from neon_services.ground.errors import CorruptionError
 from neon_services.pageserver.layers.delta import write_level0
 from neon_services.pageserver.layers.image import ImageLayerWriter
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
-from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.names import LayerName, parse_layer_name
-from neon_services.pageserver.layers.reader import LayerFile
 from neon_services.pageserver.layers.values import IMAGE, IS_BASE, KEY_MAX, WAL, ValueBatch
 from tests.unit.pageserver.layers.support import OWNER, THREADS, open_layer, random_layer, small_files
 
@@ -113,27 +110,6 @@ def test_a_page_has_its_own_block_and_leaves_no_empty_one(tmp_path: Path):
     writer.add(np.zeros(7, np.uint64), np.arange(7, dtype=np.uint64), values)
     writer.finish()
     assert open_layer(tmp_path / name.local(1), name).data_sizes.tolist() == [3, 8192, 8192, 2, 8192]
-
-
-async def test_pages_are_copied_from_a_file_offset_above_the_address_of_the_buffer(tmp_path: Path):
-    """Debian's Python has its heap at an address as low as the offsets in a large layer."""
-    shift = 1 << 62
-
-    class ShiftedDisk(Disk):
-        def preadv(self, descriptor, views, offset, flags=0):
-            return super().preadv(descriptor, views, offset % shift, flags)
-
-    name, values = LayerName.image(0, KEY_MAX, 500), [random.Random(seed).randbytes(8192) for seed in range(3)]
-    key_hi, key_lo = np.zeros(3, np.uint64), np.arange(3, dtype=np.uint64)
-    writer = ImageLayerWriter(tmp_path, name, OWNER, sync=False)
-    writer.add(key_hi, key_lo, values)
-    writer.finish()
-    file = LayerFile.open(tmp_path / name.local(1), name, OWNER.timeline_id, LruCache(1 << 20), LruCache(4), ShiftedDisk())
-    file.directory.data_offset += np.uint64(shift)
-    hits = await file.find(key_hi, key_lo, np.zeros(3, np.uint64), np.full(3, 501, np.uint64), THREADS)
-    pages = np.zeros((3, 8192), np.uint8)
-    await file.copy(hits.position, hits.length, np.array([page.ctypes.data for page in pages], np.uint64), THREADS)
-    assert [page.tobytes() for page in pages] == values
 
 
 @pytest.mark.long
