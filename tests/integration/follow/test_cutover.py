@@ -136,7 +136,7 @@ def test_the_check_rehearses_it(sources, follow):
     source = sources.primary()
     source.sql("revoke connect on database shop from public", "grant connect on database shop to mover")
     source.sql("alter role mover set session_preload_libraries = plpgsql")
-    project = follow(source)
+    project = follow(source, accept={"discard_unlogged": ["postgres.*"]})
     source.sql("alter database postgres allow_connections false")
     for harm, cause, cure in (
         ("template1 allow_connections false", "did not start", "template1 allow_connections true"),

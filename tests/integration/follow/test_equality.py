@@ -87,6 +87,7 @@ def test_nothing_acts_on_replicated_rows_and_the_last_commit_arrives_unflushed(s
     source.sql(WRITABLE, "set synchronous_commit = off", *["insert into orders (note) values ('unflushed')"] * 2)
     expected = source.program("pg_dump", "--no-publications", "shop").stdout
     assert project.cut_over()["warnings"] == []
+    project.sql("alter role current_user bypassrls")
     assert_same(plain_dump(project.program(source, "pg_dump", None)), plain_dump(expected))
     assert project.sql("select rolname from pg_roles where rolsuper") == [("cloud_admin",)]
 
