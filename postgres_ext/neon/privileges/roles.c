@@ -321,25 +321,16 @@ may_set(List *options)
 		(!find_option_named(options, "bypassrls") || has_bypassrls_privilege(user) || neon_is_owner(user));
 }
 
-static void
-create_role(const NeonUtility *call, const CreateRoleStmt *statement)
+static List *
+owners_options(List *options)
 {
-	CreateRoleStmt plain = *statement;
 	List	   *attributes = NIL;
 	ListCell   *cell;
 
-	plain.options = NIL;
-	foreach(cell, statement->options)
+	foreach(cell, options)
 		if (is_attribute(lfirst(cell)) && may_set(list_make1(lfirst(cell))))
 			attributes = lappend(attributes, lfirst(cell));
-		else
-			plain.options = lappend(plain.options, lfirst(cell));
-	neon_run_utility(call, (Node *) &plain);
-	if (attributes != NIL)
-	{
-		CommandCounterIncrement();
-		alter_as_superuser(call, statement->role, attributes);
-	}
+	return attributes;
 }
 
 static void
@@ -367,21 +358,6 @@ owners_options(List *options)
 }
 
 static void
-create_role(const NeonUtility *call, const CreateRoleStmt *statement)
-{
-	CreateRoleStmt plain = *statement;
-	List	   *attributes = owners_options(statement->options);
-
-	plain.options = list_difference_ptr(statement->options, attributes);
-	neon_run_utility(call, (Node *) &plain);
-	if (attributes != NIL)
-	{
-		CommandCounterIncrement();
-		alter_as_superuser(call, statement->role, attributes);
-	}
-}
-
-static void
 alter_role(const NeonUtility *call, const AlterRoleStmt *statement)
 {
 	AlterRoleStmt plain = *statement;
@@ -399,6 +375,21 @@ alter_role(const NeonUtility *call, const AlterRoleStmt *statement)
 	}
 }
 #endif
+
+static void
+create_role(const NeonUtility *call, const CreateRoleStmt *statement)
+{
+	CreateRoleStmt plain = *statement;
+	List	   *attributes = owners_options(statement->options);
+
+	plain.options = list_difference_ptr(statement->options, attributes);
+	neon_run_utility(call, (Node *) &plain);
+	if (attributes != NIL)
+	{
+		CommandCounterIncrement();
+		alter_as_superuser(call, statement->role, attributes);
+	}
+}
 
 static bool
 is_about_roles(const Node *statement)
