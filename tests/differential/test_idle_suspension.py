@@ -15,7 +15,7 @@ from tests import seeds
 from tests.differential.kept_sessions import CASES, SCHEMA
 from tests.support.control_plane_support import running_whole
 from tests.support.kept_sessions import Keeping
-from tests.support.stock_server import StockServer
+from tests.support.stock_server import stock_with_root
 from tests.support.wire import SYNC, Wire, parse
 from tests.waiting import wait_until
 
@@ -83,12 +83,7 @@ def whole():
 
 @pytest.fixture(scope="module")
 def stock(whole):
-    server = StockServer(whole.base / "stock", whole.major)
-    server.initialise(timezone="UTC")
-    server.start()
-    server.query("create role root superuser login")
-    yield f"{server.uri} user=root"
-    server.destroy()
+    yield from stock_with_root(whole)
 
 
 @pytest.fixture(scope="module", params=[False, True], ids=["plain", "kept"])

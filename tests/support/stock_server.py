@@ -41,3 +41,13 @@ def with_standby(base: Path, major: int, **settings: object) -> Iterator[tuple[S
         standby.start()
         wait_until(lambda: primary.query("select sync_state from pg_stat_replication") == [("sync",)], "the standby")
         yield primary, standby
+
+
+def stock_with_root(whole):
+    """The body of a fixture: yields the connection string of the superuser ``root`` of a new stock server."""
+    server = StockServer(whole.base / "stock", whole.major)
+    server.initialise(timezone="UTC")
+    server.start()
+    server.query("create role root superuser login")
+    yield f"{server.uri} user=root"
+    server.destroy()

@@ -2,7 +2,7 @@ import pytest
 
 from tests.support.failover_support import running_redundant
 from tests.support.kept_sessions import Keeping
-from tests.support.stock_server import StockServer
+from tests.support.stock_server import stock_with_root
 
 
 @pytest.fixture(scope="module")
@@ -19,9 +19,4 @@ def project(whole):
 @pytest.fixture(scope="module")
 def stock(whole):
     """The connection string of its role ``root``."""
-    server = StockServer(whole.base / "stock", whole.major)
-    server.initialise(timezone="UTC")
-    server.start()
-    server.query("create role root superuser login")
-    yield f"{server.uri} user=root"
-    server.destroy()
+    yield from stock_with_root(whole)
