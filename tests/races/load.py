@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from neon_services.ground.ids import TimelineId
+from neon_services.pageserver.compaction import compact_and_gc
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.keys import PAGE_SIZE
@@ -132,5 +133,7 @@ async def main(seed, steps):
 
 
 if __name__ == "__main__":
-    os.environ.pop("LD_PRELOAD", None)  # redo helpers and compaction workers have no threads to watch
+    os.environ.pop("LD_PRELOAD", None)  # redo helpers have no threads to watch
+    # On a slow machine a merge can grow large enough for a worker process, which cannot load the instrumented library.
+    compact_and_gc._OWN_PROCESS_BYTES = sys.maxsize
     asyncio.run(main(*map(int, sys.argv[1:])))
