@@ -72,6 +72,7 @@ class ComputeSpec:
     copy: CopyOrder | None = None  #: ours; do not serve, but fill the timeline
     follow: bool = False  #: ours; run no Postgres, but take the orders of protocols/follow.py
     keep_sessions: bool = False  #: ours; a planned stop drains the sessions first
+    copy_key: str = ""  #: ours; it encrypts the options of disconnected foreign servers
     memory_limit_mb: int = 0  #: ours; not a setting, which the library of an earlier release would refuse in a reload
     history: Order | None = None  #: ours; do not serve, but answer this
     memory_mb: int = 0  #: ours; the memory of the endpoint's size, where nothing limits it
@@ -156,6 +157,7 @@ def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
         follow=given.follow,
         history=given.history,
         keep_sessions=given.keep_sessions,
+        copy_key=given.copy_key,
         memory_limit_mb=given.memory_limit_mb,
         memory_mb=given.memory_mb,
     )

@@ -103,6 +103,7 @@ class Spec(Struct):
     follow: bool = False
     history: Order | None = None
     keep_sessions: bool = False
+    copy_key: str = ""
     memory_limit_mb: Count = 0
     memory_mb: Count = 0
 

@@ -29,8 +29,9 @@ _MESSAGE_MAX = 1000
 class CatalogChanges:
     """Those of one compute."""
 
-    def __init__(self, server: Server, privileged_role: str) -> None:
+    def __init__(self, server: Server, privileged_role: str, copy_key: str = "") -> None:
         self._server = server
+        self._copy_key = copy_key
         self._privileged_role = privileged_role
         self._ledger = Ledger()
         self._has_arrived = False  # this start has detached a new timeline already
@@ -67,7 +68,7 @@ class CatalogChanges:
         """The data are a copy, unless a takeover that is due says otherwise. Passwords wait for that takeover's turn."""
         due = next((one for one in changes if one.action == "take_over" and self._ledger.outcome(one.id) is None), None)
         arrival = Change(0, "take_over", arrival="copy") if due is None else replace(due, verifiers=None)
-        ledger = await take_over(self._server, session, arrival, self._ledger)
+        ledger = await take_over(self._server, session, arrival, self._ledger, self._copy_key)
         self._ledger, self._has_arrived = await write_ledger(session, replace(ledger, timeline=timeline)), True
 
     async def _apply_all(self, session: Session, changes: Sequence[Change]) -> str | None:
@@ -79,7 +80,8 @@ class CatalogChanges:
             problem = f"the privileges of owners are not up to date: {str(error).strip()}"
         for change in due:
             if change.action == "take_over":
-                ledger = await take_over(self._server, session, change, self._ledger, has_arrived=self._has_arrived)
+                key, has_arrived = self._copy_key, self._has_arrived
+                ledger = await take_over(self._server, session, change, self._ledger, key, has_arrived=has_arrived)
                 self._ledger = await write_ledger(session, ledger.ended(change.id, Outcome(), numbers))
             elif problem is None:
                 try:

@@ -14,7 +14,7 @@ from psycopg import sql
 
 from neon_services.compute.catalog.database_changes import forget_unfinished_copies
 from neon_services.compute.catalog.following import end_following
-from neon_services.compute.catalog.foreign_servers import NOWHERE, databases_with_servers, disconnect
+from neon_services.compute.catalog.foreign_servers import NOWHERE, databases_with_servers, disconnect, reconnect
 from neon_services.compute.catalog.ledger import Ledger, write_ledger
 from neon_services.compute.catalog.privileges import ensure_privileges
 from neon_services.compute.postgres_conf import SUPERUSER
@@ -26,6 +26,7 @@ log = logging.getLogger(__name__)
 
 ARCHIVE_SETTINGS = ("archive_mode", "archive_command", "archive_library")
 _IS_VALID = "datconnlimit <> -2"
+_SERVER_CATALOGS = ("pg_foreign_server", "pg_user_mapping")
 # Any role can create a table of this name, with triggers; only the extension's own is a member of it.
 _CRON_JOBS = (
     "FROM pg_depend JOIN pg_extension ON refobjid = pg_extension.oid WHERE extname = 'pg_cron' AND deptype = 'e'"
@@ -76,7 +77,9 @@ async def adopt_outside_data(stand_in: Server, attach_proposer: Callable[[], Awa
         raise NeonError(f"cannot create the role {SUPERUSER} as {stand_in.superuser}: {str(error).strip()}") from error
 
 
-async def take_over(server: Server, session: Session, change: Change, ledger: Ledger, *, has_arrived: bool = False) -> Ledger:
+async def take_over(
+    server: Server, session: Session, change: Change, ledger: Ledger, copy_key: str, *, has_arrived: bool = False
+) -> Ledger:
     """Carry out a takeover, and return the ledger with what is left for ``settle_jobs``. Repeatable.
 
     With ``has_arrived`` only the passwords are left to do.
@@ -93,23 +96,39 @@ async def take_over(server: Server, session: Session, change: Change, ledger: Le
     if is_own:
         return ledger
     if change.arrival == "move":
+        ledger = await _reconnect(server, session, ledger, copy_key)
         return ledger if ledger.paused is None else replace(ledger, unpaused=[], resumes=True)
     if change.arrival == "copy":
-        await _disconnect(server, session)
+        ledger = await _disconnect(server, session, ledger, copy_key)
     paused = (ledger.paused or []) if change.arrival == "copy" else None
     return replace(ledger, unpaused=await column(session, "SELECT oid FROM pg_database"), paused=paused, resumes=False)
 
 
-async def _disconnect(server: Server, session: Session) -> None:
+async def _disconnect(server: Server, session: Session, ledger: Ledger, key: str) -> Ledger:
     if await exists(session, "FROM pg_subscription"):  # the connection string has the publisher's password
         await _roll_back_blockers(server, session, session, ("pg_subscription",))
         await session.execute("UPDATE pg_subscription SET subconninfo = %s", (f"host={NOWHERE}",))
-    for database in await databases_with_servers(session):
+    for oid, database in await databases_with_servers(session):
         if NOT_UTF8 not in database:
             async with server.inside(session, database) as inside:
-                await _roll_back_blockers(server, session, inside, ("pg_foreign_server", "pg_user_mapping"))
-                if names := await disconnect(inside):
+                await _roll_back_blockers(server, session, inside, _SERVER_CATALOGS)
+                async with inside.transaction():  # the ledger is in a shared catalog, so it commits with the servers
+                    names, options = await disconnect(inside, key, ledger.disconnected.get(oid, ""))
+                    if options:
+                        ledger = await write_ledger(inside, replace(ledger, disconnected=ledger.disconnected | {oid: options}))
+                if names:
                     log.warning("foreign servers of %s are disconnected on this branch: %s", database, ", ".join(names))
+    return ledger
+
+
+async def _reconnect(server: Server, session: Session, ledger: Ledger, key: str) -> Ledger:
+    for oid, database in await databases_with_servers(session) if ledger.disconnected else ():
+        if oid in ledger.disconnected and NOT_UTF8 not in database:
+            async with server.inside(session, database) as inside:
+                await _roll_back_blockers(server, session, inside, _SERVER_CATALOGS)
+                async with inside.transaction():
+                    await reconnect(inside, key, ledger.disconnected[oid])
+    return replace(ledger, disconnected={})
 
 
 async def _take_over(server: Server, session: Session, change: Change) -> None:

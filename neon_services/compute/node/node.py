@@ -428,7 +428,7 @@ class ComputeNode:
         self._watches.lease(lambda: self.spec)
         self._watches.writeback(writeback)
         started = time.monotonic()
-        self._changes = CatalogChanges(self.server, self.options.privileged_role)
+        self._changes = CatalogChanges(self.server, self.options.privileged_role, self.spec.copy_key)
         new_branch = str(self.spec.ttid.timeline_id) if self.directory.is_branch else ""
         if stops_archiving:
             await store_system_settings(self.server)

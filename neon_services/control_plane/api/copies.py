@@ -4,6 +4,7 @@ import asyncio
 import time
 from dataclasses import dataclass
 
+from cryptography.fernet import Fernet
 from msgspec.structs import replace
 
 from neon_services.control_plane.api.services import Services
@@ -47,6 +48,7 @@ class Copy:
     def apply(self, project: Project, branch: Branch, *, restores: bool = False) -> None:
         """Alter the branch of a draft that gets the data: a new one, or one that the request ``restores``."""
         source = project.branches.get(self.source_id) or project.snapshots[self.source_id]
+        project.copy_key = project.copy_key or Fernet.generate_key().decode()
         branch.inherited_settings = inheritable_settings(project, self.source_id)
         copy_catalog(source, branch, of_the_past=self.of_the_past)
         if project.shares_passwords:

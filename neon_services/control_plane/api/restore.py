@@ -43,8 +43,8 @@ class RestoreHandlers:
         source_id, services = wish.source_branch_id, self._services
         require_use(request, source_id)
         _check(services.log.state.project(project_id), branch_id, wish)
+        await complete_timeline(services, project_id, branch_id)
         point = await self._branches.point(project_id, source_id, wish.source_lsn, wish.source_timestamp)
-        await _confirm_commits(services, project_id, branch_id)
         await check_for_timeline(services, project_id, branch_id, point.timeline)
         copy = await plan_copy(services, project_id, source_id, point, onto=branch_id)
 
@@ -89,12 +89,20 @@ def _check(project: Project, branch_id: str, wish: RestoreBody) -> Branch:
     return branch
 
 
-async def _confirm_commits(services: Services, project_id: str, branch_id: str) -> None:
-    """After a crash, only a compute can confirm the last commits, and none starts on a replaced timeline. Raises NodeError."""
+async def complete_timeline(services: Services, project_id: str, branch_id: str) -> None:
+    """Let a compute finish a timeline that is about to be replaced, because none starts on it afterwards. Raises NodeError.
+
+    Only a compute can create the project's first role and database, or confirm the last commits before a crash.
+    """
     state = services.log.state
     project = state.project(project_id)
-    if project.timelines[timeline := project.branch(branch_id).timeline].ready:
-        await services.timelines.last_commit(state, project, timeline, may_wake=True)
+    branch = project.branch(branch_id)
+    if not project.timelines[branch.timeline].ready:
+        return
+    if any(change.first for change in branch.catalog_changes.values()):
+        await services.computes.run_primary(project_id, branch_id)
+    else:
+        await services.timelines.last_commit(state, project, branch.timeline, may_wake=True)
 
 
 def present_state(project: Project, branch_id: str) -> Branch:

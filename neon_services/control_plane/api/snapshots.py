@@ -20,7 +20,7 @@ from neon_services.control_plane.api.copies import Copy, Point, branch_off, plan
 from neon_services.control_plane.api.endpoints import EndpointHandlers
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body, read_time
 from neon_services.control_plane.api.postgres_settings import check_for_timeline
-from neon_services.control_plane.api.restore import finish_when_serving, mark_restored, present_state
+from neon_services.control_plane.api.restore import complete_timeline, finish_when_serving, mark_restored, present_state
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.reconcile.removal import check_unprotected
 from neon_services.control_plane.state.catalog_changes import abandon_changes, copy_catalog
@@ -190,6 +190,7 @@ class SnapshotHandlers:
         require_use(request, target)
         if wish.finalize_restore:
             await check_for_timeline(self._services, project_id, target, ready.timeline)
+            await complete_timeline(self._services, project_id, target)
         copy = await plan_copy(self._services, project_id, snapshot_id, point, onto=target if wish.finalize_restore else "")
 
         def restore(state: State) -> None:
@@ -230,6 +231,7 @@ class SnapshotHandlers:
         branch = _check_restores(request[STATE].project(project_id), branch_id)
         require_use(request, branch.restores)
         await check_for_timeline(self._services, project_id, branch.restores, branch.timeline)
+        await complete_timeline(self._services, project_id, branch.restores)
         copy = await plan_copy(self._services, project_id, branch_id, Point(branch.timeline, ""), onto=branch.restores)
 
         def finalize(state: State) -> None:

@@ -60,6 +60,7 @@ def make_spec(
         "cluster": {"settings": [{"name": name, "value": value, "vartype": "string"} for name, value in settings.items()]},
     }
     spec |= {"keep_sessions": True} if endpoint.keep_sessions else {}
+    spec |= {"copy_key": project.copy_key} if project.copy_key and not endpoint.read_only else {}
     return spec | ({} if storage_token is None else {"storage_auth_token": storage_token})
 
 

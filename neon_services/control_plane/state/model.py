@@ -433,6 +433,7 @@ class Project(_Part):
     history_retention_s: int = DEFAULT_RETENTION_S
     logical_replication: bool = False
     shares_passwords: bool = False  # a new branch keeps the passwords of its source, unless that is protected
+    copy_key: str = ""  # computes encrypt the options of a copy's foreign servers with it; no client gets it
     endpoint_defaults: dict[str, Any] = {}
     allowed_ips: list[str] = []
     branches: dict[str, Branch] = {}

@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from neon_services.control_plane.state.passwords import ASSIGNED_AT_ONCE
-from tests.support.api_support import OWNER, now
+from tests.support.api_support import OWNER, ApiProject, now
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
@@ -137,6 +137,37 @@ def test_only_the_branch_itself_reaches_its_foreign_servers(new_project, role):
         check_disconnected(branch)
     project.restore(child, project.main)
     check_disconnected(child)
+
+    grandchild = project.make_branch("grandchild", parent_id=child)
+    check_disconnected(grandchild)
+    assert outside.password() not in str(sql("table pg_shdescription", branch=grandchild))
+    project.restore(project.main, grandchild)
+    assert sql("table payments") == [(1,)]
+    preview = restore_snapshot(project, project.api("POST", f"{project.of()}/snapshot")["snapshot"]["id"])
+    project.add_endpoint(preview)
+    check_disconnected(preview)
+    project.api("POST", f"{project.of(preview)}/finalize_restore")
+    project.main = preview
+    assert sql("table payments") == [(1,)]
+
+    redirected = project.make_branch("redirected")
+    sql("alter server billing options (set host 'test.invalid')", branch=redirected)
+    project.restore(project.main, redirected)
+    assert outside.password() not in str(sql("select umoptions from pg_user_mappings")), "it would go to another host"
+
+
+@pytest.mark.parametrize("way", ["restore", "snapshot"])
+def test_the_time_before_the_first_start_keeps_its_role_and_database(whole, way):
+    project = ApiProject(whole)
+    early = now()
+    if way == "restore":
+        project.restore(project.main, source_timestamp=early)
+    else:
+        snapshot = project.api("POST", f"{project.of()}/snapshot")["snapshot"]["id"]
+        project.main = restore_snapshot(project, snapshot, finalize_restore=True)
+    project.sql("create table later ()")
+    project.restore(project.main, source_timestamp=early)
+    assert project.sql("select current_user::text, to_regclass('later')") == [(OWNER, None)]
 
 
 def test_jobs_run_on_the_branch_itself_and_on_no_copy(new_project):
