@@ -1,5 +1,6 @@
 """What proxies ask (Neon's names): who may connect to an endpoint, and where it is, woken if it sleeps."""
 
+import hashlib
 import logging
 import time
 
@@ -36,6 +37,7 @@ class ProxyApi:
         self._listed: State | None = None
         self._counts: dict[str, int] = {}  # of that state, the moves of each endpoint that has any
         self._moved: dict[str, float] = {}
+        self._access: tuple[State | None, str] = None, ""
         self._proxies: dict[str, float] = {}  # by address, when each last asked for news
 
     def routes(self) -> list[web.RouteDef]:
@@ -164,7 +166,8 @@ class ProxyApi:
             self._diagnosis.note_proxy(request.remote or "", problem, is_held_elsewhere=is_held)
         state, probes = self._computes.known_state, self._computes.probes
         again_in_s = 0.5 if len(state.compute_hosts) > 1 else 5
-        news = {"moves": self._moved_lately(state), "again_in_s": again_in_s, "peers": self._peers_of(request)}
+        moves, peers, access = self._moved_lately(state), self._peers_of(request), self._access_digest(state)
+        news = {"moves": moves, "again_in_s": again_in_s, "peers": peers, "access": access}
         if probes is None or not probes.witnesses.safekeepers:
             return json_response(news)
         seen, address = (
@@ -174,6 +177,13 @@ class ProxyApi:
         probes.witnesses.note_proxy(address, can_serve="minority" not in request.query)
         rank = 2 if probes.witnesses.is_behind or not seen.has_any_quorum else int(self._computes.bucket_is_slow)
         return json_response(news | {"again_in_s": 0.5, "rank": rank, "objection": objection_to_proxy(seen, address)})
+
+    def _access_digest(self, state: State) -> str:
+        """Return a value that changes with any project's allowed addresses."""
+        if self._access[0] is not state:
+            lists = sorted((i, project.allowed_ips) for i, project in state.peek() if project.allowed_ips)
+            self._access = state, hashlib.sha256(repr(lists).encode()).hexdigest()[:16]
+        return self._access[1]
 
     def _peers_of(self, request: web.Request) -> list[str]:
         now, own = time.monotonic(), ""

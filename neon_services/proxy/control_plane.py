@@ -74,6 +74,7 @@ class _News(msgspec.Struct):
     rank: int = 0  #: the lowest is the best to ask
     objection: str = ""  #: why this proxy cannot serve
     peers: list[str] = []  #: the other proxies, as HOST:PORT
+    access: str = ""  #: it changes with the allowed addresses of any project
 
 
 class _Fate(msgspec.Struct):
@@ -133,6 +134,8 @@ class ControlPlane:
         self._misses = dict.fromkeys(urls, 0)  # unanswered questions for news in a row
         self._cut_off = dict.fromkeys(urls, 0)  # answers in a row with that rank
         self._has_news = asyncio.Event()
+        self._access: dict[str, str] = {}  # of each control plane, as of the last refresh of the allowed addresses
+        self._refresh: asyncio.Task[None] | None = None
         self._reacted_at = dict.fromkeys(urls, -math.inf)  # when the last question was sent that it answered or refused
         self._answered_at = -math.inf
         self.own_port = 0  #: at which compute agents can check their link to this proxy
@@ -223,7 +226,14 @@ class ControlPlane:
             if any(one.rank < news.rank and not self._misses[other] for other, one in self._news.items()):
                 self._give_up_on(url)
             hear(url, news.moves)
+            self._follow_access(url, news.access)
             await asyncio.sleep(_NEWS_RETRY_S if self.floating_news else min(max(news.again_in_s, _NEWS_RETRY_S), _NO_NEWS_S))
+
+    def _follow_access(self, url: str, access: str) -> None:
+        """Refresh the cached lists of addresses after a change, or a later outage would serve those from before it."""
+        if access and access != self._access.get(url) and (self._refresh is None or self._refresh.done()):
+            self._access[url] = access
+            self._refresh = asyncio.get_running_loop().create_task(self._allowed.refresh_all())
 
     def peers(self) -> set[str]:
         """The URLs of the other proxies. The last answer of a control plane that is down still counts, unless another is up."""
@@ -274,6 +284,8 @@ class ControlPlane:
 
     async def stop(self) -> None:
         """End what is under way."""
+        if self._refresh is not None:
+            self._refresh.cancel()
         await self._computes.stop()
         await self._allowed.stop()
         await self._verifiers.stop()

@@ -69,6 +69,13 @@ class SharedAnswers(Generic[K, T]):
             await asyncio.wait({asking}, timeout=left_s)
         return not asking.done()
 
+    async def refresh_all(self) -> None:
+        """Ask again for each kept answer, one at a time."""
+        for key in list(self._known):
+            if under_way := self._asking.get(key):  # it may have been answered before the change
+                await asyncio.wait({under_way})
+            await asyncio.wait({self._question(key)})
+
     def _question(self, key: K) -> "asyncio.Task[T]":
         asking = self._asking.get(key)
         if asking is None:

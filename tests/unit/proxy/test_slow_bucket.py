@@ -114,6 +114,19 @@ async def test_a_deleted_endpoint_is_refused_from_the_first_refresh_on(world: Si
         await world.plane.wake(TARGET)
 
 
+async def test_an_outage_does_not_bring_back_a_list_that_has_changed(world: SimpleNamespace) -> None:
+    """No client connects between the change and the outage."""
+    await world.log.decide("another", lambda state: setattr(state.projects["p"], "allowed_ips", ["192.0.2.2"]))
+    following = asyncio.create_task(world.plane.follow(f"http://127.0.0.1:{world.server.port}", lambda *_: None))
+    await eventually(lambda: world.plane._allowed._known["e"].answer == ("192.0.2.2",), "the proxy to hear of the change")
+    following.cancel()
+    await world.server.close()
+    world.now += FRESH_S
+    assert await connect(world, "192.0.2.2") == 1000
+    with pytest.raises(Refusal):
+        await connect(world)
+
+
 async def test_a_changed_list_of_addresses(world: SimpleNamespace) -> None:
     await world.log.decide("another", lambda state: setattr(state.projects["p"], "allowed_ips", ["192.0.2.2"]))
     world.store.stalled = {"GetObject"}
