@@ -42,7 +42,8 @@ _CATALOGS = """SELECT md5(concat(
   (SELECT array_agg(s::text ORDER BY setdatabase, setrole) FROM pg_db_role_setting s)))"""
 _LOGINS = "SELECT rolname::text || md5((oid, rolpassword)::text) FROM pg_authid WHERE rolcanlogin"
 _DIGEST_LENGTH = 32
-_START_S, _POLL_S = 4.0, 0.005
+_START_S = 30.0  # on a busy host, clients had better wait for the pooler than connect directly
+_POLL_S = 0.005
 _SETTINGS = "listen_addresses", "max_connections", "ssl", "ssl_cert_file", "ssl_key_file"
 _AUTH_QUERY = (
     "SELECT rolname, rolpassword FROM pg_authid WHERE rolname = $1 AND rolcanlogin AND (rolvaliduntil > now()) IS NOT FALSE"
