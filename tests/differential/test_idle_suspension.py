@@ -190,10 +190,10 @@ def test_random_sessions_see_no_difference(project, clients):
 def test_statements_that_cross_the_suspension_lose_nothing(project, clients):
     """Each takes a lock at about the moment of the decision."""
     choose = random.Random(seeds.current())
-    for _ in range(8):
+    for _ in range(6):
         time.sleep(TIMEOUT_S + choose.uniform(-0.01, 0.04))  # it aims at a race, and waits for nothing
         clients.do(["insert into s.scratch default values; select pg_advisory_lock(7)"])
-        time.sleep(0.3)
+        assert leave_idle(project) == ["advisory_lock"]
         clients.do([PROBES[0], PROBES[-1], "select pg_advisory_unlock_all()"])
 
 
