@@ -288,6 +288,7 @@ class Agent:
             "standbys": [i for i, file in files.items() if file.wanted.is_standby],
             "troubles": {i: problem.cause for i, problem in self.problems(self._place.running).items()},
             "is_full": self._stays_full(),
+            "interrupted": sorted(self._place.scheduling - self._place.running),
         }
 
     async def delete(self, endpoint_id: str) -> None:

@@ -107,6 +107,7 @@ class Endpoint:
         self._directory = Directory(directory)
         self._file_path = directory.with_suffix(".json")
         self._fence = directory.with_suffix(".fence")
+        self._jobs_file = directory.with_suffix(".jobs")
         self._finding = Finding(directory.with_suffix(".difference"))
         self._place = place
         self._lock = asyncio.Lock()
@@ -129,6 +130,7 @@ class Endpoint:
                 self.file = EndpointFile.parse(self._file_path.read_text())
             except (OSError, UnicodeError, ConfigError) as error:  # it is not synced: the next start writes it again
                 log.warning("%s: %s", self.id, error)
+            self._note_jobs(self.file is not None and self._jobs_file.exists())
             try:
                 compute = Compute(self._directory, self._place.launcher)
             except OSError:  # it sleeps and has no directory, or a superuser has spoilt that
@@ -179,6 +181,7 @@ class Endpoint:
         """Stop it in order; what this stop has dropped."""
         async with self._lock:
             compute = self._compute
+            self._note_jobs(False)
             await self._stop()
             if not keep_cache:
                 self._drop_cache()
@@ -189,6 +192,7 @@ class Endpoint:
         async with self._lock:
             version = max(version, int(self._fence.read_text()) if self._fence.exists() else 0)
             await asyncio.to_thread(replace_durably, self._fence, str(version).encode())
+            self._note_jobs(False)
             await self._stop()
 
     async def start_pooler(self) -> int:
@@ -318,6 +322,7 @@ class Endpoint:
             **{name: spec.get(name) for name in ("project_id", "branch_id", "timeline_id", "pageserver_connstring")},
             "configuration_version": spec.get("configuration_version") or 0,
             "state": "active" if active else "idle",
+            "is_stopping": compute is not None and not active,
             "standby": self.file.wanted.is_standby,
             "outdated": active and self.file.release not in ("", str(lib_dir())) and not self._finding.problem,
             "host": self._place.settings.advertise_host,
@@ -404,7 +409,17 @@ class Endpoint:
             case _Change.IGNORE:
                 pass
 
+    def _note_jobs(self, has_jobs: bool) -> None:
+        """Record whether the endpoint is to be started again after a crash or a reboot, as stock Postgres would be."""
+        if has_jobs:
+            self._jobs_file.touch()
+            self._place.scheduling.add(self.id)
+        else:
+            self._jobs_file.unlink(missing_ok=True)
+            self._place.scheduling.discard(self.id)
+
     def _forget(self) -> None:
+        self._note_jobs(False)
         self._finding.note("")
         self._drop_cache()
         self._leave_port()
@@ -469,6 +484,7 @@ class Endpoint:
         log.info("%s: active after %.0f ms", self.id, 1000 * (time.monotonic() - began))
         self._compute, self._used_at, self._failure = compute, time.time(), None
         self._watch(compute)
+        self._note_jobs(wanted.may_run_jobs)
         self.reload()
 
     async def _prepare(self, wanted: Wanted, reserved_units: float) -> None:
@@ -599,6 +615,7 @@ class Endpoint:
                 ) is not None:
                     if await compute.seal(idle_s):
                         log.info("%s: idle", self.id)
+                        self._note_jobs(False)
                         await self._stop()
                         return
                     wait_s = max(1.0, min(idle_s, _AWAKE_RETRY_S))

@@ -32,6 +32,7 @@ class Place:
     taken_ports: Callable[[], set[int]]
     most: int
     running: set[str] = field(default_factory=set)
+    scheduling: set[str] = field(default_factory=set)  #: the endpoints that should run for the sake of their jobs
     left_ports: RestingPorts = field(default_factory=RestingPorts)
     reserved: dict[str, float] = field(default_factory=dict)
     parking: Parking | None = None

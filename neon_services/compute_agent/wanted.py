@@ -27,6 +27,7 @@ ENDPOINT_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
 
 #: A compute that runs cannot take another value of these: compute_ctl's /configure refuses it.
 _FIXED_FIELDS = ("tenant_id", "timeline_id", "mode")
+_SCHEDULERS = frozenset({"pg_cron", "pg_partman_bgw"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +74,15 @@ class Wanted:
     def is_standby(self) -> bool:
         """Whether the endpoint's primary is on another host."""
         return self.config["spec"].get("standby") is True
+
+    @property
+    def may_run_jobs(self) -> bool:
+        """Whether it is a primary that loads a scheduler, and so has work to do without any client."""
+        spec = self.config["spec"]
+        settings = {one.get("name"): one.get("value") for one in (spec.get("cluster") or {}).get("settings") or ()}
+        libraries = str(settings.get("shared_preload_libraries")).split(",")
+        is_primary = spec.get("mode") == "Primary" and not (self.is_copy or self.is_history or self.is_follower)
+        return is_primary and not _SCHEDULERS.isdisjoint(map(str.strip, libraries))
 
     def promotes(self, running: "Wanted") -> bool:
         """Whether this is the primary that the other one has kept its cache for."""

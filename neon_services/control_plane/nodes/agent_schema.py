@@ -37,6 +37,7 @@ class _Endpoint(Struct):
     state: str
     host: str
     port: int
+    is_stopping: bool = False
     started_at: _Time | None = None
     last_active: _Time | None = None
     kept_awake_by: list[str] = []
@@ -51,6 +52,7 @@ class _Running(Struct):
     clock: float
     troubles: dict[str, str] = {}
     is_full: bool = False
+    interrupted: list[str] = []
 
 
 class _Endpoints(Struct):

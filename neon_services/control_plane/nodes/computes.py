@@ -445,13 +445,18 @@ class Computes:
         if endpoint.start_until > time.time():
             await self.relocation.end_retries(endpoint_id, endpoint.moves)
         path = f"{endpoint_id}/suspend{'' if keep_cache else '?drop_cache'}"
-        try:
-            answer: dict[str, Any] = await self._agent(state, "POST", path, endpoint)
-        except NodeError as error:
-            if error.status == 404:
-                return None
-            raise
-        return answer
+        while True:
+            try:
+                answer: dict[str, Any] = await self._agent(state, "POST", path, endpoint)
+                return answer
+            except NodeError as error:
+                if error.status == 404:
+                    return None
+                # Saving large unlogged tables can outlast a request. The agent ends a stop that makes no progress.
+                if not isinstance(error.__cause__, TimeoutError):
+                    raise
+                if not (await self._agent(state, "GET", endpoint_id, endpoint, timeout_s=_SILENCE_S)).get("is_stopping"):
+                    raise
 
     async def schema(self, project_id: str, endpoint_id: str, database: str) -> str:
         """The schema of a database as SQL; wakes the endpoint. Raises NodeError."""

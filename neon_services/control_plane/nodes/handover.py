@@ -136,7 +136,9 @@ class Handover:
     async def _runs(self, state: State, host: str, endpoint_id: str, *, may_be_lost: bool = False) -> bool:
         """``may_be_lost``: a lost host or a hung disk is no error, because such a host can be drained, too."""
         try:
-            return bool((await self._ask(state, host, "GET", f"endpoint/{endpoint_id}"))["state"] == "active")
+            seen = await self._ask(state, host, "GET", f"endpoint/{endpoint_id}")
+            # A start elsewhere would fence a compute that is still saving its unlogged tables.
+            return bool(seen["state"] == "active" or seen.get("is_stopping"))
         except NodeError as error:
             probes = self._computes.probes
             is_lost = error.status is None and not (probes and probes.expects_agent(host))

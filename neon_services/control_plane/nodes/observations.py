@@ -50,6 +50,7 @@ class Probed:
     agent_down_s: float = 0  #: since its HTTP API last answered
     ports: dict[str, int] = field(default_factory=dict)  #: of the endpoints that ran at the last answer
     standbys: frozenset[str] = frozenset()
+    interrupted: frozenset[str] = frozenset()  #: endpoints with scheduled jobs that have ended without a suspension
     troubles: Mapping[str, str] = field(default_factory=dict)  #: by endpoint, why it does not serve although it runs
     #: Endpoints that should run although no answer has listed them yet; a probe that is sent after the time decides.
     expected: dict[str, float] = field(default_factory=dict)

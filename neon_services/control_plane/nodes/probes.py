@@ -146,6 +146,12 @@ class Probes:
 
         return {i for i, failed in zip(node_ids, await asyncio.gather(*map(fails, node_ids)), strict=True) if failed}
 
+    def take_interrupted(self) -> Iterator[tuple[str, str]]:
+        """Yield the host and the id of each endpoint that an agent has reported as interrupted since the last call."""
+        for name, host in (self.hosts | self._alone).items():
+            endpoint_ids, host.interrupted = host.interrupted, frozenset()
+            yield from ((name, endpoint_id) for endpoint_id in sorted(endpoint_ids))
+
     def has_seen_running(self, name: str, endpoint_id: str) -> bool:
         """Whether the host's agent answers, and has last listed this endpoint."""
         host = self.hosts.get(name) or self._alone.get(name)
@@ -226,7 +232,7 @@ class Probes:
         else:
             node.note_answer(Fault.FULL_DISK if answer.get("is_full") else None)
             node.ports, node.standbys = answer["ports"], frozenset(answer["standbys"])
-            node.troubles = answer.get("troubles", {})
+            node.troubles, node.interrupted = answer.get("troubles", {}), frozenset(answer.get("interrupted", ()))
             node.expected = {i: since for i, since in node.expected.items() if since >= sent_at}
             node.clock_ahead_s = answer["clock"] - sent_at
             _note(node, works=True, reacts=True)

@@ -69,7 +69,7 @@ class Failover:
         """Until cancelled."""
         async with asyncio.TaskGroup() as work:
             moves, standbys = Jobs(work, at_once=16, retry_s=1), Jobs(work, at_once=4, retry_s=5)
-            reads = Jobs(work, at_once=1, retry_s=1)
+            reads, restarts = Jobs(work, at_once=1, retry_s=1), Jobs(work, at_once=4, retry_s=15)
             while True:
                 if self._probes.witnesses.note_entry(self._log.number):
                     reads.begin("reading the decisions of other control planes", self._catch_up)
@@ -78,6 +78,7 @@ class Failover:
                 seen = self._probes.observe(self._log.state)
                 self._move_work(seen, moves)
                 self._standbys.keep(seen, standbys)
+                self._restart_interrupted(restarts)
                 await asyncio.sleep(PERIOD_S)
                 self._probes.count()
 
@@ -215,6 +216,20 @@ class Failover:
             host = seen.hosts.get(endpoint.compute_host)
             if endpoint.start_until > time.time() and (host is None or host.answers):
                 yield from _begin(jobs, f"endpoint {endpoint_id}", partial(self._retry, project_id, endpoint_id), "failover")
+
+    def _restart_interrupted(self, jobs: Jobs) -> None:
+        """After a crash or a reboot, no client may come to wake an endpoint whose work is its scheduled jobs."""
+        for host, endpoint_id in self._probes.take_interrupted():
+            if project_id := self._project_of.get(endpoint_id):
+                jobs.begin(f"restart of endpoint {endpoint_id}", partial(self._restart, project_id, endpoint_id, host))
+
+    async def _restart(self, project_id: str, endpoint_id: str, host: str) -> None:
+        state = await self._log.read()
+        project = state.project(project_id)
+        endpoint = project.endpoint(endpoint_id)
+        is_held = endpoint.disabled or endpoint.leaving_until > time.time() or project.is_paused(endpoint)
+        if endpoint.compute_host == host and not is_held:
+            await self._computes.wake(project_id, endpoint_id, state)
 
     async def _retry(self, project_id: str, endpoint_id: str) -> None:
         """A promotion on a pageserver that is about to be replaced would lose the standby's cache."""

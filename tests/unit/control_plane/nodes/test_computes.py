@@ -88,6 +88,29 @@ async def test_an_endpoint_leaves_a_host_that_hangs(tmp_path: Path, monkeypatch:
     assert log.state.projects["p"].endpoints["e"].compute_host == "other"
 
 
+class _Stopping(NodeClient):
+    """The first two requests for a suspension time out."""
+
+    def __init__(self, *, is_stopping: bool) -> None:
+        super().__init__(Tokens())
+        self.is_stopping, self.timeouts = is_stopping, 2
+
+    async def call(self, scope: Any, method: str, url: str, *_: Any, **__: Any) -> Any:
+        if method == "POST" and self.timeouts:
+            self.timeouts -= 1
+            raise NodeError("no answer in time") from TimeoutError()
+        return {"state": "idle", "is_stopping": self.is_stopping and method == "GET"}
+
+
+async def test_a_suspension_is_waited_for_while_the_compute_stops(tmp_path: Path) -> None:
+    log = ControlLog(LocalFsStorage(tmp_path), writer="cp")
+    await log.decide("begin", fill)
+    arguments = log.state, "e", log.state.projects["p"].endpoints["e"]
+    assert await Computes(log, _Stopping(is_stopping=True)).suspend(*arguments) == {"state": "idle", "is_stopping": False}
+    with pytest.raises(NodeError, match="no answer"):
+        await Computes(log, _Stopping(is_stopping=False)).suspend(*arguments)
+
+
 class _SilentStorage(LocalFsStorage):
     """Reads wait for ``speaks``."""
 
