@@ -9,8 +9,9 @@ from neon_services.ground.validation import about
 INDEXES_MAX = 10_000  #: in one report
 REPORT_BYTES_MAX = 16 << 20  #: as JSON
 CHECK_TIMEOUT_S = 30.0
-#: With this setting, a primary rebuilds the indexes that have a mismatch when it starts. Branches inherit it.
-REBUILD_SETTING = "neon_import.rebuild_indexes"
+#: Unless this setting is off, a primary rebuilds the indexes that have a mismatch when it starts. Imports with a mismatch
+#: set it to on, because their data have no record of the libraries that sorted them.
+REBUILD_SETTING = "neon_collations.rebuild_indexes"
 # pg_depend omits built-in collations, so the query reads the indexes themselves. 100 is the OID of the default collation,
 # by which jsonb compares its strings.
 IN_USE = """

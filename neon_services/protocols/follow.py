@@ -44,7 +44,7 @@ SOURCE_SETTINGS = [
 #: These prefixes configure our own library, the logs or a managed service, and not the queries.
 _OF_OPERATION = (
     "neon.",
-    "neon_import.",
+    "neon_collations.",
     "auto_explain.",
     "pg_stat_statements.",
     "pgaudit.",

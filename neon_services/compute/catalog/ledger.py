@@ -27,6 +27,7 @@ class Ledger(msgspec.Struct, omit_defaults=True):
     unpaused: list[int] = []  #: databases that may still have the source's scheduled jobs
     paused: list[int] | None = None  #: the jobs that a copy has paused; None in data that were never copied
     resumes: bool = False  #: those jobs are to be activated again
+    sorted_by: str = ""  #: the libraries with whose collations all indexes were found to agree
     disconnected: dict[int, str] = {}  #: for each database's oid, the encrypted options of its foreign servers
 
     def outcome(self, number: int) -> Outcome | None:

@@ -35,6 +35,7 @@ from neon_services.compute.datadir.preparation import Preparation
 from neon_services.compute.datadir.slot_wal import drop_former_proposer_slots, fetch_slot_wal
 from neon_services.compute.node.children import fence_orphan, place_dynamic_shared_memory, remove_stale_socket_lock
 from neon_services.compute.node.drain import drain, wait_for_removal
+from neon_services.compute.node.fallback_settings import fallback_settings
 from neon_services.compute.node.hang_watch import Progress
 from neon_services.compute.node.keep_awake import KeepAwake
 from neon_services.compute.node.pooler import Pooler
@@ -69,8 +70,6 @@ from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import REBUILD_SETTING
 
 log = logging.getLogger(__name__)
-
-_NEEDED_BY_STATE = frozenset({"max_prepared_transactions", "wal_level", "max_replication_slots", "max_wal_senders"})
 
 _HOLD_FILE = "neon.hold"  # while it exists, no client logs in and no background worker runs (postgres_ext/neon/hold.c)
 
@@ -413,7 +412,8 @@ class ComputeNode:
         settings = self._configure()
         hold = self.options.pgdata / _HOLD_FILE
         runs_jobs = "pg_cron" in settings.fixed["shared_preload_libraries"]
-        rebuilds = self.spec.setting(REBUILD_SETTING) == "on"
+        # Parked files come from this host since its last boot, and their compute has found no index to rebuild.
+        rebuilds = not self.times.adopted and self.spec.setting(REBUILD_SETTING) != "off"
         if is_held := self.directory.is_branch or bool(self.spec.catalog_changes) or runs_jobs or rebuilds:
             hold.touch()
         await self._start_postgres()
@@ -435,10 +435,10 @@ class ComputeNode:
         problem = None
         if is_held or not self.times.adopted:  # else only the privileges are left to check, as the last run has done
             problem = await self._changes.apply(self.spec.catalog_changes, new_branch, runs_jobs=runs_jobs)
-        self._parks = self.options.park and problem is None  # the next start has to try again
-        if rebuilds:
-            await (rebuild := IndexRebuild()).lock(self.server)
+        rebuild, is_imported = IndexRebuild(), self.spec.setting(REBUILD_SETTING) == "on"
+        if has_mismatch := rebuilds and await rebuild.lock(self.server, is_imported=is_imported):
             self._spawn("the rebuild of indexes", rebuild.run)
+        self._parks = self.options.park and problem is None and not has_mismatch  # the next start has to try again
         hold.unlink(missing_ok=True)
         if not self.spec.skip_pg_catalog_updates:
             try:
@@ -568,20 +568,22 @@ class ComputeNode:
         started = time.monotonic()
         assert self.settings is not None
         environment = self._environment() | {"NEON_UNLOGGED_EPOCH": unlogged_epoch(self.options.pgdata)}
-        try:
-            await self._postgres.start(environment, self.settings.fixed)
-            await self._postgres.wait_ready()
-        except NeonError as error:
-            if not self._system_settings or not stopped_cleanly(self.options.pgdata):
-                raise
-            # what prepared transactions and slots cannot do without is tried again
-            kept = {name: value for name, value in self._system_settings.items() if name in _NEEDED_BY_STATE}
-            left_out = ", ".join(sorted(self._system_settings.keys() - kept.keys()))
-            log.error("%s. Trying without what ALTER SYSTEM has set: %s", error, left_out or ", ".join(sorted(kept)))
-            whole, self._system_settings = self._system_settings, kept if left_out else {}
+        whole, fixed = self._system_settings, self.settings.fixed
+        fallbacks = fallback_settings(whole)
+        while True:
+            try:
+                await self._postgres.start(environment, fixed)
+                await self._postgres.wait_ready()
+                break
+            except NeonError as error:
+                if (fewer := next(fallbacks, None)) is None or not stopped_cleanly(self.options.pgdata):
+                    raise
+                log.error("%s. Trying with fewer of the settings of ALTER SYSTEM", error)
+            self._system_settings = fewer
             self._postgres = PostgresProcess(self.options.pgbin, self.options.pgdata, self.pooler.note_stale_plan)
-            await self._postgres.start(environment, self._write_settings().fixed)
-            await self._postgres.wait_ready()
+            fixed = self._write_settings().fixed
+        if left_out := sorted(whole.keys() - self._system_settings.keys()):
+            log.error("Postgres runs without what ALTER SYSTEM has set for %s", ", ".join(left_out))
             # ALTER SYSTEM rewrites this file, so taking the bad setting back would lose the others
             (self.options.pgdata / "postgresql.auto.conf").write_bytes(make_system_settings(whole))
         self.times.start_postgres_ms = milliseconds_since(started)

@@ -11,6 +11,7 @@ from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES, P
 from neon_services.control_plane.state.drafts import make_draft
 from neon_services.control_plane.state.limits import is_harmless
 from neon_services.control_plane.state.model import Endpoint, Project, Refused, State
+from neon_services.protocols.collations import REBUILD_SETTING
 
 T = TypeVar("T")
 
@@ -23,6 +24,7 @@ _LIBRARY_SETTINGS = {
     "neon.verify_interval": (r"0|[1-9][0-9]{0,3} ?(ms)?|([1-9]|[1-5][0-9]|60) ?s", "0, 1ms to 9999ms, or 1s to 60s"),
     "neon.hot_pages_interval": (r"0|[1-9][0-9]{0,2} ?(s|min)?", "0, 1s to 999s, or 1min to 999min"),
     "neon.prefetch": (r"(?i)on|off|true|false", "on or off"),
+    REBUILD_SETTING: ("on|off", "on or off"),
 }
 _LAG = re.compile(r"-1|[0-9]{1,6} ?(kB|MB|GB)?|[0-9]{7,9} ?(kB|MB)?")
 #: Twice a pageserver's checkpoint_distance. With less, writers would wait for its checkpoint_timeout.

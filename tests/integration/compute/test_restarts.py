@@ -281,7 +281,7 @@ def test_a_start_makes_what_was_saved_void(compute: Compute) -> None:
 
 
 def test_settings_that_stop_the_server_do_not_stop_the_compute(compute: Compute, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It starts without them, and what parts a compute from its storage is never taken over."""
+    """It starts without the faulty one, and what parts a compute from its storage is never taken over."""
     monkeypatch.setenv("PGOPTIONS", "-c session_preload_libraries=")  # as on stock, that is the way in
     compute.query("create unlogged table survivor (id int); insert into survivor values (1)")
     for setting in (
@@ -294,8 +294,12 @@ def test_settings_that_stop_the_server_do_not_stop_the_compute(compute: Compute,
     assert compute.query("show work_mem") == [("13MB",)]
     compute.query("alter system set shared_preload_libraries = 'no_such_library'")
     restart(compute)
-    assert "Trying without what ALTER SYSTEM has set: " in compute.process.tail(200)
-    assert compute.query("show work_mem") == [("4MB",)]
+    assert "Postgres runs without what ALTER SYSTEM has set for shared_preload_libraries\n" in compute.process.tail(200)
+    assert compute.query("show work_mem") == [("13MB",)]
+    compute.query("alter system set timezone = 'Asia/Tokyo'")
+    compute.query("alter system set ssl = on")  # a second fault, because there is no certificate
+    restart(compute)
+    assert compute.query("select current_setting('timezone'), current_setting('ssl')") == [("Asia/Tokyo", "off")]
     assert compute.query("select * from survivor") == [(1,)]
     compute.query("alter system reset all")
     restart(compute)

@@ -83,6 +83,33 @@ def test_the_indexes_are_named_until_the_owner_has_rebuilt_them(new_project):
     assert check(project)["mismatches"] == []
 
 
+def test_a_start_with_other_libraries_rebuilds_the_indexes(new_project):
+    project = new_project()
+    create_shop(project)
+    project.sql(SCHEMA, database=SHOP)
+
+    def move_to_another_host():
+        with project.connect("root", database=SHOP) as session:
+            session.execute("update pg_collation set collversion = '2' where collname = 'de-x-icu'")
+            session.execute("""update pg_shdescription set description = replace(description, '"glibc', '"another glibc')""")
+        project.work("restart")
+
+    def files():
+        return dict(project.sql("select relname::text, relfilenode from pg_class where relname ~ '^by|^so'", database=SHOP))
+
+    before = files()
+    move_to_another_host()
+    project.sql("select count(*) from t", database=SHOP)  # it waits for the rebuild
+    rebuilt = {name for name, file in files().items() if file != before[name]}
+    assert rebuilt == {"by_both", "by_expression", "by_nested_type", "by_range"}
+    assert check(project)["mismatches"] == []
+
+    settings = {"pg_settings": {"neon_collations.rebuild_indexes": "off"}}
+    project.api("PATCH", f"{project.path}/endpoints/{project.endpoint()['id']}", {"endpoint": {"settings": settings}})
+    move_to_another_host()
+    assert [one["collation"] for one in check(project)["mismatches"]] == ['pg_catalog."de-x-icu"']
+
+
 def test_what_cannot_be_checked_or_refreshed_is_named(new_project):
     project = new_project()
     project.sql("create database closed allow_connections false")
