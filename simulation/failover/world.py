@@ -13,6 +13,7 @@ from unittest import mock
 from neon_services.control_plane.nodes.followers import seal_login
 from neon_services.control_plane.state import model
 from neon_services.control_plane.state.log import ENTRIES, ControlLog, decode_object, number_of
+from neon_services.control_plane.state.sources import Follow
 from neon_services.protocols.follow import Login
 from neon_services.proxy import control_plane as upstream
 from neon_services.proxy.computes import CONNECT_TIMEOUT_S
@@ -189,7 +190,7 @@ class World(Schedule):
                 project.branches["main"] = model.Branch("main", project_id, 1, 1, default=True)
                 if kind == "follower":
                     login = seal_login(Login("source"), SEAL, project.tenant)
-                    project.follow = model.Follow("main", project_id, login, "slot", name, "owner", "db", copied_at=1)
+                    project.follow = Follow("main", project_id, login, "slot", name, "owner", "db", copied_at=1)
                 else:
                     project.endpoints[f"ep-{project_id}"] = model.Endpoint("main", name, 1, 1, standby=kind == "standby")
 

@@ -11,11 +11,9 @@ from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.catalog_changes import copy_catalog
 from neon_services.control_plane.state.catalogs import Catalog, catalog_of
 from neon_services.control_plane.state.configuration import inheritable_settings
-from neon_services.control_plane.state.history import arrival_at, former_timelines
-from neon_services.control_plane.state.model import Branch, Project, Refused, State, Timeline
+from neon_services.control_plane.state.history import add_child, arrival_at, former_timelines
+from neon_services.control_plane.state.model import Branch, Project, Refused, State
 from neon_services.control_plane.state.passwords import Roles, choose_passwords, recorded_verifiers, take_over
-from neon_services.control_plane.state.placement import choose_safekeepers
-from neon_services.ground.ids import TimelineId
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,10 +108,5 @@ def branch_off(state: State, project: Project, source: Branch, point: Point) -> 
     """Add a timeline to a draft that begins in a branch's one; its id."""
     if point.timeline != source.timeline and not (point.lsn and point.timeline in former_timelines(project, source)):
         raise Refused(423, f"branch {source.name} is being restored: try again")
-    timeline_id = str(TimelineId.generate())
     lsn = point.lsn or project.timelines[point.timeline].verified_lsn  # for a scheduled snapshot of a logical follower
-    project.timelines[timeline_id] = Timeline(
-        safekeepers=choose_safekeepers(state), ancestor=point.timeline, ancestor_lsn=lsn, created_at=time.time()
-    )
-    project.timelines[timeline_id].pg_version = project.timelines[point.timeline].pg_version
-    return timeline_id
+    return add_child(state, project, point.timeline, lsn, time.time())

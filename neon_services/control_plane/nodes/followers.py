@@ -14,8 +14,9 @@ from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.probes import Probes
 from neon_services.control_plane.nodes.specs import make_request, make_spec, with_endpoint
 from neon_services.control_plane.state.log import ControlLog
-from neon_services.control_plane.state.model import Branch, Endpoint, Follow, Project, Refused, State
+from neon_services.control_plane.state.model import Branch, Endpoint, Project, Refused, State
 from neon_services.control_plane.state.secrets import PasswordSeal
+from neon_services.control_plane.state.sources import Follow
 from neon_services.protocols.follow import Exclusions, Login, Order, Report, Request, Verify
 
 log = logging.getLogger(__name__)

@@ -24,8 +24,9 @@ from neon_services.control_plane.reconcile.fresh_copies import FreshCopyWork
 from neon_services.control_plane.reconcile.jobs import Jobs
 from neon_services.control_plane.state.fresh_copies import remove_copy_branch
 from neon_services.control_plane.state.log import ControlLog
-from neon_services.control_plane.state.model import Follow, Project, State
+from neon_services.control_plane.state.model import Project, State
 from neon_services.control_plane.state.placement import choose_compute_host, usable_compute_hosts
+from neon_services.control_plane.state.sources import Follow
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import format_lsn, parse_lsn

@@ -11,7 +11,8 @@ from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.state.catalogs import catalog_of
 from neon_services.control_plane.state.fresh_copies import add_copy_branch, carry_roles, go_back, take_copy
 from neon_services.control_plane.state.log import ControlLog
-from neon_services.control_plane.state.model import Branch, Follow, FreshCopy, Project, Refused, Role, State
+from neon_services.control_plane.state.model import Branch, Project, Refused, Role, State
+from neon_services.control_plane.state.sources import Follow, FreshCopy
 from neon_services.ground.lsn import format_lsn
 from neon_services.protocols.follow import Report
 

@@ -9,22 +9,13 @@ from collections.abc import Collection, Mapping
 from msgspec.structs import replace
 
 from neon_services.control_plane.state.endpoints import ensure_endpoint, remove_endpoint
-from neon_services.control_plane.state.history import replace_timeline
+from neon_services.control_plane.state.history import add_child, replace_timeline
 from neon_services.control_plane.state.ids import new_id
-from neon_services.control_plane.state.model import Branch, CatalogChange, Follow, FreshCopy, Project, Role, State, Timeline
+from neon_services.control_plane.state.model import Branch, CatalogChange, Project, Role, State
 from neon_services.control_plane.state.passwords import take_over
-from neon_services.control_plane.state.placement import choose_safekeepers
-from neon_services.ground.ids import TimelineId
+from neon_services.control_plane.state.sources import Follow, FreshCopy
 
 _LIFE_S = 366 * 86400.0  # of the child's endpoint
-
-
-def _add_child(state: State, project: Project, ancestor: str, lsn: str, now: float) -> str:
-    timeline_id, major = str(TimelineId.generate()), project.timelines[ancestor].pg_version
-    project.timelines[timeline_id] = Timeline(
-        choose_safekeepers(state), ancestor=ancestor, ancestor_lsn=lsn, created_at=now, pg_version=major
-    )
-    return timeline_id
 
 
 def _switch(project: Project, follow: Follow, timeline: str, now: float) -> None:
@@ -39,7 +30,7 @@ def go_back(state: State, project: Project, follow: Follow, copy: FreshCopy, lsn
     """Without ``lsn``, no state of the branch is verified. Its next compute drops the subscription."""
     if lsn:
         project.timelines[follow.timeline].verified_lsn = lsn
-    _switch(project, follow, _add_child(state, project, follow.timeline, lsn, now), now)
+    _switch(project, follow, add_child(state, project, follow.timeline, lsn, now), now)
     take_over(project.branch(follow.branch), None)  # unlike a copy, it keeps its foreign servers
     follow.fresh_copy = replace(copy, is_unverified=not lsn)
 
@@ -48,7 +39,7 @@ def add_copy_branch(state: State, project: Project, follow: Follow, now: float) 
     """Raises NoRoom."""
     assert follow.fresh_copy is not None
     main, branch_id = project.branch(follow.branch), new_id("br-")
-    branch = Branch(f"fresh-copy-{branch_id}", _add_child(state, project, main.timeline, "", now), now, now, owners_only=True)
+    branch = Branch(f"fresh-copy-{branch_id}", add_child(state, project, main.timeline, "", now), now, now, owners_only=True)
     branch.databases, branch.inherited_settings = dict(main.databases), dict(main.inherited_settings)
     take_over(branch, None)
     project.branches[branch_id], follow.fresh_copy.branch = branch, branch_id

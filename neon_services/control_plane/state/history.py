@@ -6,7 +6,9 @@ so the branch can be restored to any of its times again, also to those that a re
 
 import itertools
 
-from neon_services.control_plane.state.model import Branch, Project
+from neon_services.control_plane.state.model import Branch, Project, State, Timeline
+from neon_services.control_plane.state.placement import choose_safekeepers
+from neon_services.ground.ids import TimelineId
 from neon_services.protocols.catalogs import Arrival
 
 
@@ -26,6 +28,15 @@ def timeline_at(project: Project, branch: Branch, moment: float) -> str | None:
 def history_until(project: Project, branch: Branch, now: float) -> dict[str, float]:
     """The former timelines of a branch once its present one is replaced. A timeline that never served has no history."""
     return former_timelines(project, branch) | ({branch.timeline: now} if project.timelines[branch.timeline].ready else {})
+
+
+def add_child(state: State, project: Project, ancestor: str, lsn: str, now: float) -> str:
+    """Add a timeline to a draft that begins at this LSN of another, or with "" at its end; its id. Raises NoRoom."""
+    timeline_id, major = str(TimelineId.generate()), project.timelines[ancestor].pg_version
+    project.timelines[timeline_id] = Timeline(
+        choose_safekeepers(state), ancestor=ancestor, ancestor_lsn=lsn, created_at=now, pg_version=major
+    )
+    return timeline_id
 
 
 def replace_timeline(project: Project, branch: Branch, timeline: str, now: float) -> None:

@@ -31,9 +31,10 @@ from neon_services.control_plane.state.drafts import make_draft
 from neon_services.control_plane.state.fresh_copies import remove_copy_branch
 from neon_services.control_plane.state.history import replace_timeline
 from neon_services.control_plane.state.ids import new_id
-from neon_services.control_plane.state.model import Follow, Missing, Project, Refused, State
+from neon_services.control_plane.state.model import Missing, Project, Refused, State
 from neon_services.control_plane.state.passwords import known_password, take_over
 from neon_services.control_plane.state.placement import choose_compute_host, choose_pageserver
+from neon_services.control_plane.state.sources import Follow
 from neon_services.ground.errors import NeonError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import format_lsn

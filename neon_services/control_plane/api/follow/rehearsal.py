@@ -9,8 +9,9 @@ from neon_services.control_plane.reconcile.removal import delete_branch
 from neon_services.control_plane.state.catalog_changes import copy_catalog
 from neon_services.control_plane.state.endpoints import ensure_endpoint
 from neon_services.control_plane.state.ids import new_id
-from neon_services.control_plane.state.model import Branch, CatalogChange, Follow, Role, State
+from neon_services.control_plane.state.model import Branch, CatalogChange, Role, State
 from neon_services.control_plane.state.passwords import with_new_password
+from neon_services.control_plane.state.sources import Follow
 from neon_services.ground.errors import NeonError
 from neon_services.protocols import pgclient
 

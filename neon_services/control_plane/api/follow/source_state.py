@@ -7,7 +7,8 @@ from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.reconcile.following import note_source
 from neon_services.control_plane.state.drafts import make_draft
-from neon_services.control_plane.state.model import Follow, Project, State
+from neon_services.control_plane.state.model import Project, State
+from neon_services.control_plane.state.sources import Follow
 from neon_services.protocols.follow import SOURCE_SETTINGS
 
 #: The only ones that they put among a project's endpoint defaults. The owner has set any others there.
