@@ -24,6 +24,8 @@ CLEAN_STOP = "neon.clean_stop"
 BRANCHED = "neon.branched"
 #: What was in the cache lately (postgres_ext/neon/cache/warming/hot_pages.c) or at a clean stop (compute/datadir/hot_pages.py).
 HOT_PAGES = "neon.hot"
+#: Where a logical follower last had a state of its source, as a ``protocols.follow.SourceState`` in JSON. No compute reads it.
+SOURCE_STATE = "neon.source_state"
 #: Written by a shutdown and read by the next start; stale after anything else. The last one says what was in shared buffers.
 STATISTICS = ("pg_stat/pgstat.stat", "pg_stat/pg_stat_statements.stat", "autoprewarm.blocks")
 #: A random text that stays while unlogged tables keep their rows, for kept sessions. Likewise stale after anything else.
@@ -38,7 +40,7 @@ _PATH = re.compile(
     r"|pg_logical/snapshots/[0-9A-F]{1,8}-[0-9A-F]{1,8}\.snap"
     r"|pg_logical/mappings/map(-[0-9a-f]{1,8}){2}-[0-9A-F]{1,8}_[0-9A-F]{1,8}(-[0-9a-f]{1,8}){2}"
     r"|pg_logical/replorigin_checkpoint"
-    r"|"
+    rf"|{re.escape(SOURCE_STATE)}|"
     + "|".join(map(re.escape, (*STATISTICS, ALTER_SYSTEM, ARCHIVE, BACKUP_HISTORIES, CLEAN_STOP, HOT_PAGES, UNLOGGED_EPOCH)))
 )
 

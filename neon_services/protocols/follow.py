@@ -193,6 +193,14 @@ class Origin(Struct, frozen=True):
     begun_at: float = 0  #: two backups of a standby can have the same start LSN
 
 
+class SourceState(Struct, frozen=True):
+    """The last point at which a logical follower's unreplicated data fitted its rows."""
+
+    lsn: _Amount  #: of the follower's timeline
+    time: float  #: it has all that the source had committed by then, in seconds since 1970
+    is_held: bool = False  #: the timeline still has that state
+
+
 class Order(Struct, frozen=True):
     """What a follower is to do, until it gets another order."""
 
@@ -259,7 +267,7 @@ class Report(Struct, omit_defaults=True):
     logins: Logins | None = None  #: likewise, of a physical source
     survey: Survey | None = None
     timeline: _Word = ""  #: of a logical follower's order, to which the rest belongs
-    verified_lsn: _Amount = 0  #: up to there, that timeline has only states that the source had
+    verified_lsn: _Amount = 0  #: up to there, that timeline has only rows that fit its schema; a state of the source
     outdated: _Text = ""  #: why it needs a fresh copy
     roles: dict[_Word, _Word] = {}  #: the source's that are here, by their OID there; only around a copy
 

@@ -3,11 +3,15 @@
  *		What a logical follower (compute/jobs/follow/subscriber) needs from the
  *		workers of its subscription, and cannot get by SQL.
  *
- * The barrier: to compare rows with a snapshot of the source, the apply worker
- * must stop exactly at that snapshot's LSN.  The follower writes the LSN to
- * BARRIER_FILE while no worker runs, and holds the advisory lock with that key.
- * The worker waits for the lock before it commits the first later transaction.
- * So a follower that dies, or leaves the file behind, stops nothing.
+ * The barrier: to equal a snapshot of the source, the apply worker must stop
+ * exactly at that snapshot's LSN.  Each of its commits passes the gate, an
+ * advisory lock.  The follower holds the gate while it takes the snapshot, writes
+ * the LSN to BARRIER_FILE and takes the advisory lock with that key.  The worker
+ * waits for that lock before it commits a later transaction.  So a follower that
+ * dies, or leaves the file behind, stops nothing.
+ *
+ * Setting neon.source_state writes its value to the WAL, as the aux file of that
+ * name (protocols/aux_files.py).  Only a superuser may do so.
  *
  * Errors: Postgres only counts those of a subscription.  The last one is kept in
  * ERROR_FILE, as the OID of the table being copied, the message and the context,
@@ -25,18 +29,25 @@
 
 #include "access/tableam.h"
 #include "access/xact.h"
+#include "access/xloginsert.h"
 #include "catalog/pg_constraint.h"
+#include "commit/commit.h"
 #include "miscadmin.h"
 #include "replication/origin.h"
 #include "replication/walreceiver.h"
 #include "replication/worker_internal.h"
 #include "storage/lock.h"
+#include "utils/guc.h"
 #include "utils/snapmgr.h"
 
 #define SUBSCRIPTION	"neon_follow"
 #define BARRIER_FILE	"neon.apply_barrier"
 #define ERROR_FILE		"neon.apply_error"
+#define SOURCE_STATE	"neon.source_state"
+#define GATE_KEYS_HIGH	0x6E656F6E
+#define GATE_KEYS_LOW	0x67617465
 
+static char *source_state = NULL;
 static emit_log_hook_type previous_emit_log = NULL;
 static bool (*next_of_heap) (TableScanDesc, ScanDirection, TupleTableSlot *) = NULL;
 
@@ -63,22 +74,32 @@ read_barrier(void)
 static void
 wait_at_barrier(XactEvent event, void *argument)
 {
-	static bool is_read = false;
-	static XLogRecPtr barrier;
+	XLogRecPtr	barrier;
 	LOCKTAG		tag;
 
 	if (event != XACT_EVENT_PRE_COMMIT || !is_our_worker())
 		return;
-	if (!is_read)
-		barrier = read_barrier();
-	is_read = true;
+	Assert(IsTransactionState());
+	SET_LOCKTAG_ADVISORY(tag, MyDatabaseId, GATE_KEYS_HIGH, GATE_KEYS_LOW, 2);
+	LockAcquire(&tag, ShareLock, false, false);
+	barrier = read_barrier();
 	/* The worker has set this to the end of the source's commit record. */
 	if (barrier == InvalidXLogRecPtr || replorigin_session_origin_lsn <= barrier)
 		return;
-	Assert(IsTransactionState());
 	SET_LOCKTAG_ADVISORY(tag, MyDatabaseId, (uint32) (barrier >> 32), (uint32) barrier, 1);
 	LockAcquire(&tag, ShareLock, false, false);
-	barrier = InvalidXLogRecPtr;
+}
+
+static bool
+note_source_state(char **value, void **extra, GucSource source)
+{
+	if (source == PGC_S_SESSION && (*value)[0] != '\0' && IsTransactionState() && superuser())
+	{
+		neon_begin_file_message(SOURCE_STATE, strlen(*value));
+		XLogRegisterData(*value, strlen(*value));
+		neon_end_file_message();
+	}
+	return true;
 }
 
 /* A query in a user's function scans with the active snapshot, and still sees the constraints. */
@@ -128,6 +149,9 @@ keep_error(ErrorData *error)
 void
 neon_watch_subscriber(void)
 {
+	DefineCustomStringVariable(SOURCE_STATE, "The last state of a followed source that this database had.", NULL, &source_state,
+							   "", PGC_SUSET, GUC_NO_SHOW_ALL | GUC_NOT_IN_SAMPLE | GUC_DISALLOW_IN_FILE, note_source_state,
+							   NULL, NULL);
 	RegisterXactCallback(wait_at_barrier, NULL);
 	RegisterXactCallback(accept_truncations, NULL);
 	previous_emit_log = emit_log_hook;

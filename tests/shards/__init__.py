@@ -119,7 +119,7 @@ _SESSIONS_AND_ROWS = " ".join(
     for name in ("sessions/test_state", "sessions/test_protocol", "sessions/test_pools", "rows/test_history")
 )
 _EXTENSIONS_SUITES = "tests/extensions/test_suites.py"
-_LOGICAL = "logical logical_regression providers"
+_LOGICAL = "busy_source logical logical_regression providers"
 _FEW_SCHEDULES = "python -m simulation --schedules 1000 --first 100; python -m simulation.failover --first 512 --schedules 10"
 _MORE_SCHEDULES = "NEON_SIM_SEEDS=3000 pytest -q " + " ".join(
     f"tests/simulation/test_{world}.py::test_schedules" for world in ("consensus", "services")

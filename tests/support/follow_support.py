@@ -5,8 +5,10 @@ import difflib
 import itertools
 import re
 import shutil
+import threading
 import urllib.error
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 
 import psycopg
@@ -39,6 +41,26 @@ def assert_same(ours, theirs):
     assert ours == theirs, "\n".join(itertools.islice(difflib.unified_diff(theirs, ours, "stock", "ours", n=1), 60))
 
 
+@contextlib.contextmanager
+def repeating(source, *statements, pause_s=0.003):
+    """Each in a session of its own, until the block ends."""
+    done = threading.Event()
+
+    def repeat(statement):
+        with source.connect("shop") as session:
+            for _ in itertools.takewhile(lambda _: not done.wait(pause_s), range(100_000)):
+                session.execute(statement)
+
+    with ThreadPoolExecutor() as threads:
+        running = [threads.submit(repeat, statement) for statement in statements]
+        try:
+            yield
+        finally:
+            done.set()
+    for one in running:
+        one.result()
+
+
 class Source(Database):
     """It has no cloud_admin, and admits the role mover only with TLS and its password."""
 
@@ -59,7 +81,7 @@ class Source(Database):
         return self.sql("select clock_timestamp()")[0][0].isoformat()
 
     def slots(self):
-        return [name for (name,) in self.sql("select slot_name from pg_replication_slots")]
+        return [name for (name,) in self.sql("select slot_name from pg_replication_slots where slot_name !~ '^neon_snapshot'")]
 
     def wait_for(self, primary):
         ((lsn,),) = primary.sql("select pg_current_wal_flush_lsn()")

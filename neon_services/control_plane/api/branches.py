@@ -15,7 +15,7 @@ from neon_services.control_plane.api.authorization import CALLER, default_branch
 from neon_services.control_plane.api.catalog import check_name, may_know
 from neon_services.control_plane.api.copies import Point, branch_off, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, EndpointWish, add_endpoint
-from neon_services.control_plane.api.follow.source_lag import catch_up, verified, with_lag
+from neon_services.control_plane.api.follow.source_lag import catch_up, verified, whole_state, with_lag
 from neon_services.control_plane.api.middleware import (
     STATE,
     format_time,
@@ -179,8 +179,13 @@ class BranchHandlers:
             web.post(f"{branch}/set_as_primary", self.set_as_default),  # its old name
         ]
 
-    async def point(self, project_id: str, branch_id: str, lsn: str | None, moment: str | None) -> Point:
-        """A point of a branch's history that is there and stays for now. Raises Refused."""
+    async def point(
+        self, project_id: str, branch_id: str, lsn: str | None, moment: str | None, *, only_rows: bool = False
+    ) -> Point:
+        """A point of a branch's history that is there and stays for now. Raises Refused.
+
+        With ``only_rows``, a logical follower's other data need not fit the rows of its tables there.
+        """
         if lsn is not None and moment is not None:
             raise Refused(422, "give an LSN or a time, not both")
         if lsn is not None and not _LSN.fullmatch(lsn):
@@ -197,7 +202,8 @@ class BranchHandlers:
                 raise Refused(423, f"branch {branch_id} is still being created: try again")
             try:
                 point = Point(timeline, await self._services.timelines.point(state, project, timeline, lsn, moment))
-                point = await verified(self._services, project_id, point, is_exact=lsn is not None)
+                settle = whole_state if point.lsn and not only_rows else verified
+                point = await settle(self._services, project_id, point, is_exact=lsn is not None)
                 return await with_lag(self._services, project_id, point, moment, why_behind) if why_behind else point
             except BeforeBranchPoint:
                 timeline = project.timelines[timeline].ancestor
@@ -330,7 +336,7 @@ class BranchHandlers:
                 updated_at=now,
                 parent=parent_id,
                 parent_lsn=point.lsn,
-                parent_time=wish.parent_timestamp or point.time,
+                parent_time=point.time or wish.parent_timestamp or "",
                 protected=wish.protected,
                 expires_at=expires_at,
                 ttl_s=_time_to_live(expires_at),

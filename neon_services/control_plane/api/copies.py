@@ -22,7 +22,7 @@ class Point:
 
     timeline: str
     lsn: str
-    #: Of the end of a branch that is behind the source that it follows: why, and the time of its last commit.
+    #: If a following branch has an older state of its source than was asked for: why, and the time of that state.
     warning: str = ""
     time: str = ""
 

@@ -289,7 +289,7 @@ class RowHistoryHandlers:
         return await self._start(request, jobs, body, Order("diff", {}, before, after, stretches, fork=fork))
 
     async def _moment(self, jobs: HistoryJobs, branch_id: str, lsn: str | None, at: str | None) -> Moment:
-        point = await self._branches.point(jobs.project_id, branch_id, lsn, at)
+        point = await self._branches.point(jobs.project_id, branch_id, lsn, at, only_rows=True)
         return Moment(point.timeline, parse_lsn(point.lsn)) if point.lsn else await jobs.end_of(point.timeline)
 
     async def _start(self, request: web.Request, jobs: HistoryJobs, body: _Body, order: Order) -> dict[str, Any]:

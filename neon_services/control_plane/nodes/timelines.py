@@ -24,6 +24,7 @@ from neon_services.ground.auth import Scope
 from neon_services.ground.lsn import MAX_LSN, branch_lsn, format_lsn, parse_lsn
 from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.catalogs import StoredCatalog
+from neon_services.protocols.follow import SourceState
 
 log = logging.getLogger(__name__)
 
@@ -316,6 +317,15 @@ class TimelineKeeper:
         if catalog and follow and follow.timeline == timeline_id and (holders := follow.password_holders()) is not None:
             return catalog.with_passwords_of(holders)
         return catalog
+
+    async def source_state(self, state: State, project: Project, timeline_id: str, lsn: str) -> SourceState | None:
+        """What a logical follower had noted last at an LSN; None if its source has no unreplicated data. Raises NodeError."""
+        url = f"{self.tenant_url(state, project)}/timeline/{timeline_id}/source_state"
+        note = (await self._pageserver("GET", f"{url}?lsn={quote(lsn, safe='')}"))["note"]
+        try:
+            return msgspec.json.decode(note, type=SourceState) if note else None
+        except msgspec.DecodeError as error:
+            raise NodeError(f"timeline {timeline_id} has a malformed note of its follower at {lsn}: {error}", 422) from None
 
     async def commit_time(self, state: State, project: Project, timeline_id: str, lsn: str = "") -> float:
         """Of the last commit up to an LSN, or of all that the pageserver has. Raises NodeError."""

@@ -31,6 +31,11 @@ class FreshCopyWork:
     follow: Follow
 
     async def go_back(self, report: Report) -> None:
+        log.info("project %s gets a fresh copy of its source, because %s", self.project_id, report.outdated)
+        await self._decide("goes back to its last verified state", await self.way_back(report))
+
+    async def way_back(self, report: Report) -> Callable[[State, Project, Follow], None]:
+        """The change of a draft that takes the branch back to the report's verified state."""
         lsn = format_lsn(report.verified_lsn) if report.verified_lsn else ""
         try:
             if lsn:  # the lease keeps it from garbage collection
@@ -44,8 +49,7 @@ class FreshCopyWork:
             go_back(state, project, follow, FreshCopy(report.outdated, report.roles), lsn, time.time())
             carry_roles(project.branch(follow.branch), today, then, report.roles.values())
 
-        log.info("project %s gets a fresh copy of its source, because %s", self.project_id, report.outdated)
-        await self._decide("goes back to its last verified state", change)
+        return change
 
     async def add_branch(self) -> None:
         await self._decide("gets a branch for a fresh copy", partial(add_copy_branch, now=time.time()))

@@ -31,6 +31,7 @@ def go_back(state: State, project: Project, follow: Follow, copy: FreshCopy, lsn
     if lsn:
         project.timelines[follow.timeline].verified_lsn = lsn
     _switch(project, follow, add_child(state, project, follow.timeline, lsn, now), now)
+    project.timelines[follow.timeline].is_standstill = bool(lsn)
     take_over(project.branch(follow.branch), None)  # unlike a copy, it keeps its foreign servers
     follow.fresh_copy = replace(copy, is_unverified=not lsn)
 

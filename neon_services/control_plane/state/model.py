@@ -114,6 +114,8 @@ class Timeline(_Part):
     kept_lsn: str = ""  # up to where it was there again then
     first_lsn: str = ""  # before it, the project's first role and database were still being created, or pg_upgrade ran
     verified_lsn: str = ""  # of a logical follower: after it, rows may have been applied without their migration's DDL
+    followed_until: str = ""  # the LSN of a logical follower's cutover
+    is_standstill: bool = False  # it keeps a logical follower's last verified state while a fresh copy is made
     pg_version: int = 0  # 0: the one that the project was created with
     is_copy: bool = False  # the root of a schema-only or masked branch
     masking_rules: list[Rule] | None = None  # of such a root; None: schema-only

@@ -21,11 +21,13 @@ from neon_services.pageserver.catalogs.timestamps import find_lsn, newest_commit
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
 from neon_services.pageserver.compaction.detach import detach_from_ancestor
 from neon_services.pageserver.compaction.image_creation import create_image_layers
+from neon_services.pageserver.keys import aux_file
 from neon_services.pageserver.maintenance.repair import scrub_timeline
 from neon_services.pageserver.page_service.basebackup import BasebackupOptions, BasebackupRefused, basebackup
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.timeline.retention import GarbageCollected
-from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
+from neon_services.protocols.aux_files import SOURCE_STATE, decode_aux_files
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +58,7 @@ class HistoryApi:
         router.add_post(timeline + "/lsn_lease", scoped(Needs.TENANT, self.lsn_lease))
         router.add_get(timeline + "/fullbackup", scoped(Needs.SERVICE, self.fullbackup), allow_head=False)
         router.add_get(timeline + "/catalog", scoped(Needs.SERVICE, self.catalog))
+        router.add_get(timeline + "/source_state", scoped(Needs.SERVICE, self.source_state))
         router.add_get(timeline + "/get_lsn_by_timestamp", scoped(Needs.TENANT, self.get_lsn_by_timestamp))
         router.add_get(timeline + "/get_timestamp_of_lsn", scoped(Needs.TENANT, self.get_timestamp_of_lsn))
 
@@ -164,6 +167,17 @@ class HistoryApi:
         else:
             lsn = await timeline.latest_lsn(_WAIT_FOR_WAL_S, parse_lsn(request.query.get("committed_lsn", "0/0")))
         return json_response(msgspec.to_builtins(await read_shared_catalogs(timeline, lsn)))
+
+    async def source_state(self, request: web.Request) -> web.Response:
+        """The last note of a logical follower up to ``lsn``, which is empty if there is none."""
+        timeline, lsn = await self._timeline_of(request), branch_lsn(parse_lsn(request.query.get("lsn", "")))
+        await timeline.wait_lsn(lsn, _WAIT_FOR_WAL_S)
+        with timeline.retention_at(lsn).reading(lsn):
+            try:
+                files = dict(decode_aux_files(await timeline.get(*aux_file(SOURCE_STATE), lsn)))
+            except MissingKey:
+                files = {}
+        return json_response({"note": files.get(SOURCE_STATE, b"").decode(errors="replace")})
 
     async def get_lsn_by_timestamp(self, request: web.Request) -> web.Response:
         timeline = await self._timeline_of(request)

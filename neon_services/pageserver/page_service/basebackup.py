@@ -57,6 +57,7 @@ from neon_services.protocols.aux_files import (
     HOT_PAGES,
     ORIGIN,
     ORIGINS_FILE,
+    SOURCE_STATE,
     STATISTICS,
     UNLOGGED_EPOCH,
     decode_aux_files,
@@ -373,7 +374,7 @@ class _Basebackup:
                     continue  # a branch has no part in the replication of its parent
                 if restart_lsn:
                     restart_lsns.append(restart_lsn)
-            if path == ORIGINS_FILE:
+            if path in (ORIGINS_FILE, SOURCE_STATE):
                 continue
             parent = path.rpartition("/")[0]
             if parent and parent not in _DIRECTORIES and parent not in directories:

@@ -1,10 +1,6 @@
 """A logical follower equals its source after a cutover, or says where it does not."""
 
 import asyncio
-import contextlib
-import itertools
-import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -14,7 +10,7 @@ from neon_services.protocols.follow import Exclusions
 from neon_services.source.sessions import connect
 from tests.manual import documented
 from tests.support.backup_support import admin_shell
-from tests.support.follow_support import WRITABLE, assert_same, plain_dump
+from tests.support.follow_support import WRITABLE, assert_same, plain_dump, repeating
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -54,26 +50,6 @@ select m.rolname, m.rolcanlogin, m.rolcreatedb, m.rolconnlimit, m.rolconfig, r.r
 from pg_roles m, pg_roles r
 where m.rolname ~ '^(reader|lead|chief|intern|gone)' and r.rolname ~ '^(app|pg_read_all|pg_mon)' order by 1, 6
 """
-
-
-@contextlib.contextmanager
-def repeating(source, *statements):
-    """Each in a session of its own, as fast as it can."""
-    done = threading.Event()
-
-    def repeat(statement):
-        with source.connect("shop") as session:
-            for _ in itertools.takewhile(lambda _: not done.wait(0.003), range(100_000)):
-                session.execute(statement)
-
-    with ThreadPoolExecutor() as threads:
-        running = [threads.submit(repeat, statement) for statement in statements]
-        try:
-            yield
-        finally:
-            done.set()
-    for one in running:
-        one.result()
 
 
 def test_nothing_acts_on_replicated_rows_and_the_last_commit_arrives_unflushed(sources, follow):

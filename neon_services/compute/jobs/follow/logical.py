@@ -36,6 +36,7 @@ _QUIET_S, _GUARD_PERIOD_S = 1.0, 0.25
 _FINISH_PATIENCE_S, _FINISH_VALID_S = 3.0, 30.0
 _COMPARISON_ROUNDS = 3
 _IS_PAUSED = "replication pauses until the source's open transactions have ended, to begin a comparison of rows"
+_IS_STEPPING = "replication pauses while the data that are not replicated are being copied"
 
 
 class LogicalFollower(Follower):
@@ -142,12 +143,15 @@ class LogicalFollower(Follower):
         except NeonError as error:
             return str(error), []
 
-    async def _sync(self) -> str:
+    async def _sync(self, *, is_fenced: bool = False) -> str:
         if self._is_paused:
             return _IS_PAUSED
+        if self._reconciler.steps.is_slow:
+            return _IS_STEPPING
         async with self._subscription() as subscription:
-            behind = await self._reconciler.reconcile(subscription, waits=True)
-        return self._report.message or (f"{behind >> 10} KiB of its WAL have yet to be applied" if behind else "")
+            behind = await self._reconciler.reconcile(subscription, waits=True, is_fenced=is_fenced)
+        lag = f"{behind >> 10} KiB of its WAL have yet to be applied" if behind else ""
+        return self._report.message or self._reconciler.delay or lag
 
     async def _check(self) -> tuple[str, list[str]]:
         """All that would stop a cutover, except that the source still takes writes."""
@@ -165,7 +169,7 @@ class LogicalFollower(Follower):
         """The rows come first, so that nobody is told to stop production before the long part."""
         if self._reconciler.uncompared() is None and (obstacle := await self._sync()):
             return obstacle, []
-        obstacle = self._why_rows_may_differ() or await self._why_source_may_write() or await self._sync()
+        obstacle = self._why_rows_may_differ() or await self._why_source_may_write() or await self._sync(is_fenced=True)
         if obstacle := obstacle or self._why_rows_may_differ():
             return obstacle, []
         async with self._reconciler.source() as source:
@@ -178,7 +182,7 @@ class LogicalFollower(Follower):
         """The source should be quiet now, so this takes no snapshots; a mismatch only calls for a real comparison."""
         reconciler = self._reconciler
         async with self._subscription() as subscription, reconciler.source() as source:
-            if await reconciler.reconcile(subscription, waits=True) or self._report.message:
+            if await reconciler.reconcile(subscription, waits=True, is_fenced=True) or self._report.message:
                 raise NeonError(self._report.message or "the source's last commits have yet to be applied")
             await (await read_scope(source, self.order.exclusions)).apply(source)
             await comparison.prepare(source, here := subscription.session)
@@ -215,7 +219,7 @@ class LogicalFollower(Follower):
     async def _copy_unreplicated(self) -> None:
         with on_branch():
             async with await self._server.connect(self.order.login.dbname) as session:
-                await self._reconciler.copy_unreplicated(Subscription(session, self.directory), "all")
+                await self._reconciler.copy_unreplicated(Subscription(session, self.directory))
 
     async def _is_quiet(self) -> bool:
         async with self._subscription() as subscription:

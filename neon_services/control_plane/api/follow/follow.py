@@ -13,6 +13,7 @@ from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.catalog import add_role
 from neon_services.control_plane.api.copies import Point, branch_off
 from neon_services.control_plane.api.follow.rehearsal import rehearse
+from neon_services.control_plane.api.follow.source_lag import verified_lsn
 from neon_services.control_plane.api.follow.source_state import latest, take_latest
 from neon_services.control_plane.api.imports import (
     add_imported_project,
@@ -26,6 +27,7 @@ from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.followers import seal_login
 from neon_services.control_plane.reconcile.following import how_to_release, status_of
+from neon_services.control_plane.reconcile.fresh_copies import FreshCopyWork
 from neon_services.control_plane.state.catalogs import catalog_of
 from neon_services.control_plane.state.drafts import make_draft
 from neon_services.control_plane.state.fresh_copies import remove_copy_branch
@@ -331,8 +333,9 @@ class FollowWork:
         if reason := refusal or obstacle:
             if not wish.force:
                 raise Refused(422 if refusal else 423, reason)
-            warnings.insert(0, f"the cutover was forced, so later commits of the source are not here ({reason})")
-        return await self._switch(project_id, project, follow, warnings)
+            lacking = "later commits and the unlogged rows" if follow.is_logical else "later commits"
+            warnings.insert(0, f"the cutover was forced, so {lacking} of the source are not here ({reason})")
+        return await self._switch(project_id, project, follow, warnings, is_forced=bool(reason))
 
     async def _check(self, project_id: str, project: Project, wish: CutoverBody) -> list[str]:
         """Whatever would stop the cutover, or make the first start slow or fail, must show before the source is stopped."""
@@ -369,8 +372,14 @@ class FollowWork:
         lost, warnings = judge_source(follow.logins, follow.survey, follow.consent or Consent())
         return lost and f"{lost}. `neon-admin source {project.name}` takes these options", warnings
 
-    async def _switch(self, project_id: str, project: Project, follow: Follow, warnings: list[str]) -> CutoverResult:
-        services = self._services
+    async def _switch(
+        self, project_id: str, project: Project, follow: Follow, warnings: list[str], *, is_forced: bool
+    ) -> CutoverResult:
+        services, go_back = self._services, None
+        if is_forced and (limit := verified_lsn(services, project_id, follow.timeline)):
+            # The rows that have arrived since may lack their DDL or their large objects.
+            work = FreshCopyWork(services.log, services.timelines, services.followers, project_id, project, follow)
+            go_back = await work.way_back(Report(verified_lsn=limit))
         end = await services.timelines.last_commit(services.log.state, project, follow.timeline, may_wake=True)
         heard = services.followers.heard(project_id)
         arrived_lsn = heard.report.lsn  # a follower that restarts during the switch reports none
@@ -392,13 +401,18 @@ class FollowWork:
             if draft.timeline != follow.timeline:
                 raise Refused(423, "the branch has just got another copy of the source: try again")
             remove_copy_branch(changed, draft)
+            if go_back is not None:
+                go_back(state, changed, draft)
             draft.ended_at, draft.is_released, draft.fresh_copy, branch.updated_at = now, False, None, now
-            changed.timelines[follow.timeline].verified_lsn = ""
+            if follow.is_logical:
+                last = changed.timelines[draft.timeline]
+                last.verified_lsn, last.followed_until = "", end if go_back is None else last.ancestor_lsn
             take_latest(changed, follow)
             take_over(branch, roles, "move")  # which also drops a logical follower's subscription
             if not follow.is_logical:
                 replace_timeline(changed, branch, branch_off(state, changed, branch, Point(follow.timeline, end)), now)
-            return add_operation(changed, "apply_config" if follow.is_logical else "create_timeline", branch=follow.branch)
+            is_in_place = branch.timeline == follow.timeline
+            return add_operation(changed, "apply_config" if is_in_place else "create_timeline", branch=follow.branch)
 
         try:
             operation = await configure(services, project_id, f"cut project {project_id} over", switch)

@@ -1,39 +1,29 @@
 """Compares the rows of tables with the source's at one common moment, while the source takes writes.
 
-A new logical slot gives a snapshot of the source and the LSN that divides the commits in it from all later ones. The apply
-worker stops at that LSN (postgres_ext/neon/subscriber.c) until this side has a snapshot too. A table's checksum is its count of
-rows and the sum of their 64-bit hashes. That needs no key or order, so each side reads ranges of its own pages.
+The apply worker stops at the source's snapshot (``barrier.py``) until this side has a snapshot too. A table's checksum is its
+count of rows and the sum of their 64-bit hashes. That needs no key or order, so each side reads ranges of its own pages.
 """
 
 import asyncio
-import secrets
-import sys
 import time
 from collections.abc import Callable, Iterable
 
-import psycopg
 from psycopg import sql
 
 from neon_services.compute.jobs.follow.follower import Login
+from neon_services.compute.jobs.follow.subscriber import barrier
 from neon_services.compute.jobs.follow.subscriber.publication import SPELLING
 from neon_services.compute.jobs.follow.subscriber.subscription import Subscription, on_branch
-from neon_services.compute.sessions import execute
 from neon_services.ground.errors import NeonError
-from neon_services.ground.lsn import parse_lsn
-from neon_services.source.sessions import Session, column, connect, rows
+from neon_services.source.sessions import Session, column, rows
 
-_BARRIER_FILE = "neon.apply_barrier"
 _PAGE_BYTES, _RANGE_PAGES = 8192, 1024
-_SNAPSHOT_S, _CATCH_UP_S, _POLL_S = 300, 600, 0.05
-_BEGIN = "BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ"
+_SNAPSHOT_S = 300
 #: Both sides must print a value alike, and with row security a query must fail rather than hide rows.
 _SETTINGS = """
 SET intervalstyle = postgres; SET bytea_output = hex; SET extra_float_digits = 1; SET lc_monetary = 'C'; SET row_security = off;
 SET enable_seqscan = off; SET jit = off; SET max_parallel_workers_per_gather = 0; SET lock_timeout = '1min'
 """
-_IS_BLOCKED = (
-    "SELECT 1 FROM pg_locks WHERE pid = %s AND locktype = 'advisory' AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
-)
 #: TRUNCATE and rewrites hide rows from older snapshots. The row is as of the snapshot, and the functions are as of now.
 _PAGES = """
 SELECT pg_relation_size(oid) / 8192 FROM pg_class WHERE oid = %s::regclass AND relfilenode = pg_relation_filenode(oid)
@@ -52,37 +42,15 @@ async def take_snapshots(login: Login, subscription: Subscription, source: Sessi
     """Begin a transaction in both sessions. Replication pauses meanwhile, and the caller enables it after a NeonError."""
     await prepare(source, here)
     with on_branch():
-        await subscription.stop_worker()
-    async with connect(login, "database") as sender:
-        await sender.execute(f"SET lock_timeout = '{_SNAPSHOT_S}s'".encode())
-        create = f"CREATE_REPLICATION_SLOT neon_compare_{secrets.token_hex(6)} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')"
-        try:
-            ((_, position, snapshot, _),) = await rows(sender, create)
-        except psycopg.errors.LockNotAvailable:
-            raise NeonError(f"a transaction at the source has been open for over {_SNAPSHOT_S} s: let it end") from None
-        await source.execute(_BEGIN)
-        await execute(source, "SET TRANSACTION SNAPSHOT {}", sql.Literal(snapshot))
-    lsn = parse_lsn(position)
+        await subscription.stop_worker()  # the source would end the connection of one that waits at the gate for minutes
+    async with barrier.snapshot(login, subscription, source, _SNAPSHOT_S) as lsn:
+        with on_branch():
+            await subscription.alter("ENABLE")
+    if not await barrier.is_reached(subscription, lsn, barrier.CATCH_UP_S):
+        raise NeonError(f"the subscription has not caught up in {barrier.CATCH_UP_S:.0f} s: try again when its lag is smaller")
     with on_branch():
-        (subscription.pgdata / _BARRIER_FILE).write_bytes(lsn.to_bytes(8, sys.byteorder))
-        await column(subscription.session, "SELECT pg_advisory_lock(%s::int8)", lsn)
-        await subscription.alter("ENABLE")
-        await _wait(subscription, lsn)
-        await here.execute(f"{_BEGIN}; SELECT 1".encode())
-        await column(subscription.session, "SELECT pg_advisory_unlock_all()")
-
-
-async def _wait(subscription: Subscription, lsn: int) -> None:
-    """Until the worker has committed all up to that LSN."""
-    until = time.monotonic() + _CATCH_UP_S
-    while time.monotonic() < until:
-        applied, pid = await subscription.applied()
-        if applied >= lsn or await column(subscription.session, _IS_BLOCKED, pid):
-            return
-        if failure := await subscription.take_failure():
-            raise NeonError(failure.text)
-        await asyncio.sleep(_POLL_S)
-    raise NeonError(f"the subscription has not caught up in {_CATCH_UP_S} s: try again when its lag is smaller")
+        await here.execute(f"{barrier.BEGIN}; SELECT 1".encode())
+    await barrier.release(subscription)
 
 
 async def has_equal_rows(

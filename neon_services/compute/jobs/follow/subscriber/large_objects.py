@@ -22,23 +22,23 @@ _DIGEST = f"""(SELECT sha256(string_agg(sha256(lo_get(oid, at, {_PIECE_BYTES})),
     FROM generate_series(0, {_SIZE}, {_PIECE_BYTES}) at)"""
 
 
-async def _read(session: Session, after: int, last: int, *, with_contents: bool) -> dict[int, list[object]]:
-    query = f"""SELECT oid::int8, {_PROPERTIES}, {_DIGEST if with_contents else _SIZE}
+async def _read(session: Session, after: int, last: int) -> dict[int, list[object]]:
+    query = f"""SELECT oid::int8, {_PROPERTIES}, {_DIGEST}
         FROM pg_largeobject_metadata WHERE oid > %s::oid AND oid <= %s::oid"""
     return {oid: rest for oid, *rest in await rows(session, query, after, last)}
 
 
-async def copy_large_objects(source: Session, subscription: Subscription, *, with_contents: bool) -> None:
-    """Copy those that differ. Unless ``with_contents``, objects of the same size count as equal. Raises psycopg.Error."""
+async def copy_large_objects(source: Session, subscription: Subscription) -> None:
+    """Copy those that differ. Raises psycopg.Error."""
     here, after, end = subscription.session, 0, 2**32 - 1
     while after < end:
-        async with source.transaction():
+        async with source.transaction(force_rollback=True):  # which closes the objects, also within a longer one
             await source.execute("SET TRANSACTION READ ONLY, ISOLATION LEVEL REPEATABLE READ")
             oids = await column(source, _OIDS, after, _BATCH)
             # A batch must be small on both sides, because each object takes a lock here.
             ends = (found[-1] for found in (oids, await column(here, _OIDS, after, _BATCH)) if len(found) == _BATCH)
             last = min(ends, default=end)
-            theirs, ours = [await _read(side, after, last, with_contents=with_contents) for side in (source, here)]
+            theirs, ours = [await _read(side, after, last) for side in (source, here)]
             if different := [oid for oid in theirs | ours if theirs.get(oid) != ours.get(oid)]:
                 async with subscription.changing():
                     await column(here, "SELECT lo_unlink(unnest(%s::oid[]))", [oid for oid in different if oid in ours])

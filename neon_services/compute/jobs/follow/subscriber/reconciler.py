@@ -2,6 +2,7 @@
 
 Postgres replicates a migration's rows without its DDL. So each round ends with a look at the source's schema, and only then
 counts the rows that were applied before as *verified*. A copy whose source has another schema is *outdated*, and is replaced.
+If the source has data that Postgres does not replicate, only the end of a step (``steps.py``) is verified.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 from neon_services.compute.catalog.following import LAST_COMMIT
 from neon_services.compute.jobs.follow.follower import SYNC_PATIENCE_S, Follower, some
 from neon_services.compute.jobs.follow.progress import Progress
-from neon_services.compute.jobs.follow.subscriber import publication, roles
+from neon_services.compute.jobs.follow.subscriber import barrier, publication, roles
 from neon_services.compute.jobs.follow.subscriber.dumps import Dump, Dumper, digest
 from neon_services.compute.jobs.follow.subscriber.memory import Memory, Table, read_tables
 from neon_services.compute.jobs.follow.subscriber.schema_copy import (
@@ -27,8 +28,9 @@ from neon_services.compute.jobs.follow.subscriber.schema_copy import (
     read_locale,
     replace_database,
 )
+from neon_services.compute.jobs.follow.subscriber.steps import Steps
 from neon_services.compute.jobs.follow.subscriber.subscription import Failure, Subscription
-from neon_services.compute.jobs.follow.subscriber.unreplicated import Depth, Unreplicated
+from neon_services.compute.jobs.follow.subscriber.unreplicated import has_unreplicated_data
 from neon_services.compute.sessions import Server, execute
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.follow import Report
@@ -43,6 +45,7 @@ _NEXT_RESTORE_S = 30.0
 _NO_WORKER_S = 30.0
 _NO_WORKER = "the subscription gets no worker: raise max_logical_replication_workers and max_worker_processes of the endpoint"
 _RETRY = "A retry makes a fresh copy"
+_NEW_DATA = "the source now has large objects or other data that Postgres does not replicate"
 _ONLY_HERE = {
     "the source has other versions of these extensions": "SELECT extname || ' ' || extversion FROM pg_extension",
     "these roles exist only here": "SELECT rolname FROM pg_roles",
@@ -79,7 +82,9 @@ class Reconciler:
         self._failure: tuple[Failure, int] | None = None  # with the source's LSN then
         self._had_worker_at = time.monotonic()
         self._source_lsn, self._applied_lsn, self._verified_xid = 0, 0, [""]
-        self.progress, self.memory, self.unreplicated = Progress(), Memory(roles=self._order.former_roles or {}), Unreplicated()
+        self.progress, self.memory = Progress(), Memory(roles=self._order.former_roles or {})
+        self.steps = Steps(follower.primary_login)
+        self.delay = ""  #: why the last round has verified nothing, although nothing is wrong
         self.tables: dict[str, Table] = {}  #: the source's
         self.versions: dict[str, str] | None = None  #: of all tables, while the copy is complete and not outdated
         self._costs_s = 0.0, 0.0
@@ -143,7 +148,7 @@ class Reconciler:
             await roles.copy_roles(here, their_roles, known, self._privileged_role)
             await roles.drop_roles(here, their_roles, known, self._privileged_role)
         self.memory = Memory(schema=schema.digest, roles=their_roles.names, attempt=order.attempt)
-        self.unreplicated, self._failure, self._had_worker_at = Unreplicated(), None, time.monotonic()
+        self.steps, self._failure, self._had_worker_at = Steps(self._follower.primary_login), None, time.monotonic()
         try:
             await create_schema(self._programs, self._here, schema.dump, self._conninfo, order.slot, self.memory)
         except NeonError as error:
@@ -157,8 +162,13 @@ class Reconciler:
             raise NeonError(self._report.message) from error
         return True
 
-    async def reconcile(self, subscription: Subscription, *, waits: bool) -> int:
-        """The bytes of WAL that are not verified. With ``waits`` those are all commits until now, and are durable here."""
+    async def reconcile(self, subscription: Subscription, *, waits: bool, is_fenced: bool = False) -> int:
+        """The bytes of WAL that are not verified. With ``waits`` those are all commits until now, and are durable here.
+
+        A source that ``is_fenced`` cannot write, and its cutover copies the unreplicated data. That needs no step, which would
+        wait for the transactions of the source's other databases.
+        """
+        self.delay = ""
         here, slot, began = subscription.session, self._order.slot, time.monotonic()
         memory = self.memory = await subscription.recall()
         if not memory.schema and not memory.outdated:
@@ -208,7 +218,7 @@ class Reconciler:
         problem = await self._catch_up(subscription, lsn, SYNC_PATIENCE_S if is_complete else 0)
         await subscription.remember(memory)
         if is_complete and not problem:
-            problem = await self._verify(subscription, waits=waits)
+            problem = await self._verify(subscription, waits=waits, is_fenced=is_fenced)
         if memory.outdated:
             return 0
         ours = await read_tables(here, "") if is_complete else {}
@@ -313,40 +323,58 @@ class Reconciler:
         self._failure = None
         return _NO_WORKER if time.monotonic() > self._had_worker_at + _NO_WORKER_S else ""
 
-    async def copy_unreplicated(self, subscription: Subscription, depth: Depth) -> None:
+    async def copy_unreplicated(self, subscription: Subscription) -> None:
         async with self.source() as source:
             await self._theirs.last.scope.apply(source)
-            await self.unreplicated.copy(source, subscription, depth)
+            await self.steps.unreplicated.copy_all(source, subscription)
 
-    async def _verify(self, subscription: Subscription, *, waits: bool) -> str:
-        """Add what is not replicated, and move ``verified_lsn``; why it cannot.
-
-        Each step reads the source after the rows have arrived, so that sequences and large objects are not behind those.
-        """
-        here, memory, applied = subscription.session, self.memory, self._applied_lsn
-        if self.unreplicated.turn.locked() and not waits:  # a cutover or a comparison is at that work
-            return ""
-        if waits:
-            memory.sequences_lsn = "".join(await column(here, LAST_COMMIT))
-        async with self.source() as source:
+    async def _verify(self, subscription: Subscription, *, waits: bool, is_fenced: bool) -> str:
+        """Move ``verified_lsn`` to a state that the source had; the problem that prevents this."""
+        memory, arrived = self.memory, self._applied_lsn
+        async with self.source() as source, contextlib.AsyncExitStack() as held:
             await self._theirs.last.scope.apply(source)
-            await subscription.set_sequences(await publication.read_sequences(source), memory, commits=waits)
-            try:
-                await self.unreplicated.copy(source, subscription, "cheap" if waits else "changed")
-            except NeonError as error:
-                return str(error)
-        xid, end_lsn = await column(here, _NEXT_XID), await subscription.end_lsn()
-        if waits or xid != self._verified_xid:
-            async with self.source() as source:
-                if await publication.may_hide_ddl(source):
-                    return "a transaction with DDL is open at the source, which may be waiting for a synchronous standby"
-                schema = await self._read_schema(source)
-            if reason := self._why_outdated(schema):
-                await self.give_up(subscription, reason)
-                return reason
+            if not memory.verified_lsn:
+                memory.is_stepwise = await has_unreplicated_data(source)
+            held.push_async_callback(barrier.release, subscription)
+            if takes_step := memory.is_stepwise and not is_fenced:
+                if self.steps.unreplicated.turn.locked():
+                    self.delay = "the data that are not replicated are being compared"
+                    return ""
+                await held.enter_async_context(self.steps.unreplicated.turn)
+                try:
+                    self.delay = await self.steps.take(source, subscription, is_urgent=waits)
+                except NeonError as error:
+                    return str(error)
+                if self.delay:
+                    return ""
+                arrived = max(arrived, self.steps.lsn)
+            xid = await self._copy_sequences(source, subscription, commits=waits, is_held=takes_step)
+            if not waits and xid == self._verified_xid:
+                self.progress.arrived(arrived)
+                return ""
+            end_lsn = await (self.steps.note(subscription) if takes_step else subscription.end_lsn())
+        async with self.source() as source:
+            if await publication.may_hide_ddl(source):
+                return "a transaction with DDL is open at the source, which may be waiting for a synchronous standby"
+            reason = self._why_outdated(await self._read_schema(source))
+            if not (reason or memory.is_stepwise) and await has_unreplicated_data(source):
+                reason = _NEW_DATA  # the rows since the last round may refer to them
+        if reason:
+            await self.give_up(subscription, reason)
+            return reason
+        if takes_step or not memory.is_stepwise:
             # This commit also makes the WAL before it durable, so the LSN never comes to mean other rows.
             await subscription.remember(replace(memory, verified_lsn=end_lsn))
             memory.verified_lsn = end_lsn
             self._verified_xid = [str(int(xid[0]) + 1)]  # any other transaction since makes the next round verify again
-        self.progress.arrived(applied)
+        self.progress.arrived(arrived)
         return ""
+
+    async def _copy_sequences(self, source: Session, subscription: Subscription, *, commits: bool, is_held: bool) -> list[str]:
+        """Read them while no rows arrive, so that they are not behind those; the next transaction ID here."""
+        if not is_held:
+            await barrier.close_gate(subscription)
+        if commits:
+            self.memory.sequences_lsn = "".join(await column(subscription.session, LAST_COMMIT))
+        await subscription.set_sequences(await publication.read_sequences(source), self.memory, commits=commits)
+        return await column(subscription.session, _NEXT_XID)

@@ -1,14 +1,13 @@
 """Copies the data that logical replication leaves out: large objects, materialized views, unlogged and extensions' tables.
 
-Each is compared by a checksum, and copied if it differs. Between cutovers, the source's statistics say what may have changed.
+Each is compared by a checksum, and copied if it differs. A *stamp* of the versions of its rows at the source says whether it
+may have changed since the last snapshot.
 """
 
 import asyncio
-import time
-from collections.abc import Awaitable, Callable
+import contextlib
+from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import partial
-from typing import Literal
 
 import psycopg
 from psycopg import sql
@@ -21,23 +20,22 @@ from neon_services.compute.sessions import execute
 from neon_services.ground.errors import NeonError
 from neon_services.source.sessions import Session, column, one_line, rows
 
-#: changed: what the statistics name. cheap: also what takes no time, because the statistics lag. all: everything.
-Depth = Literal["changed", "cheap", "all"]
-
-_CHEAP_S = 0.1
-_REST_FACTOR = 20  # comparing one item takes no more than this part of the source's time
-_STAMP = """concat_ws(' ', pg_relation_filenode({0}), pg_stat_get_tuples_inserted({0}), pg_stat_get_tuples_updated({0}),
-    pg_stat_get_tuples_deleted({0}))"""
 _RELATIONS = f"""
-SELECT name, relkind = 'm', relispopulated, relpersistence = 'u', extension, condition, {_STAMP.format("c.oid")}, ARRAY(
+SELECT name, relkind = 'm', relispopulated, relpersistence = 'u', extension, condition, ARRAY(
     SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
     AND attgenerated = '' ORDER BY attnum)
 FROM ({UNREPLICATED}) c WHERE relkind <> 'S' ORDER BY c.oid
 """
-_LARGE_OBJECTS = f"""
-SELECT {_STAMP.format("'pg_largeobject'::regclass")} || {_STAMP.format("'pg_largeobject_metadata'::regclass")}
-WHERE {HAS_LARGE_OBJECTS}
+#: The size of the catalog also shows a large object that is gone again.
+_EXIST = f"""
+SELECT EXISTS (SELECT FROM ({UNREPLICATED}) c WHERE relkind <> 'S' AND relpersistence <> 'u')
+    OR ({HAS_LARGE_OBJECTS} AND pg_relation_size('pg_largeobject_metadata') > 0)
 """
+_STAMP = "SELECT pg_relation_filenode({}::regclass), count(*), sum(hashtextextended(xmin::text || ctid, 0)) FROM ONLY {}"
+#: The row is as of the snapshot, and the function is as of now.
+_IS_REWRITTEN = "SELECT relfilenode <> pg_relation_filenode(oid) FROM pg_class WHERE oid = %s::regclass"
+_LARGE_OBJECTS = "the large objects"
+_OF_LARGE_OBJECTS = "pg_largeobject", "pg_largeobject_metadata", "pg_description"
 _SET_KIND = "UPDATE pg_class SET relkind = %s, relhasrules = %s, relispopulated = true WHERE oid = %s::regclass RETURNING 1"
 
 
@@ -56,45 +54,92 @@ class _Relation:
         return f"SELECT {', '.join(columns)} FROM ONLY {self.name} {self.condition}"
 
 
+class Rewritten(NeonError):
+    """TRUNCATE or REFRESH has replaced the rows that a snapshot should see."""
+
+
+async def has_unreplicated_data(source: Session) -> bool:
+    """Whether a branch needs any. The session must have the scope."""
+    return all(await column(source, _EXIST))
+
+
+@contextlib.contextmanager
+def _copying(name: str) -> Iterator[None]:
+    try:
+        yield
+    except psycopg.Error as error:
+        reason = error.diag.message_primary or one_line(error)  # the detail would quote a row
+        raise NeonError(f"cannot copy {name}: {reason}") from error
+
+
 class Unreplicated:
-    """Remembers what it has last compared."""
+    """The session at the source must have the scope. Its methods raise NeonError."""
 
     def __init__(self) -> None:
         self.turn = asyncio.Lock()
-        self._last: dict[str, tuple[str, float, float]] = {}  # the stamp, the duration, and the end
+        self._stamps: dict[str, object] = {}  # of what is here
+        self._often_rewritten: set[str] = set()
 
-    async def copy(self, source: Session, subscription: Subscription, depth: Depth) -> None:
-        """The session at the source must have the scope. Raises NeonError."""
+    async def copy_all(self, source: Session, subscription: Subscription) -> None:
+        """Compare everything as it is now, also the unlogged tables."""
         async with self.turn:
+            self._stamps.clear()
             await comparison.prepare(source, subscription.session)
-            versions = await column(subscription.session, "SELECT extname || ' ' || extversion FROM pg_extension")
-            for name, is_view, is_populated, is_unlogged, extension, condition, stamp, columns in await rows(
-                source, _RELATIONS
-            ):
-                # Of another version of an extension, only the rows that it marks as the user's are right here.
-                is_same = extension is None or extension in versions
-                if (is_same or condition is not None) and (depth == "all" or not is_unlogged):  # no branch has unlogged rows
-                    relation = _Relation(name, is_view, is_populated, columns, "" if is_same else condition)
-                    await self._update(name, stamp, depth, partial(_copy_relation, source, subscription, relation))
-            for stamp in await column(source, _LARGE_OBJECTS):
-                copy = partial(copy_large_objects, source, subscription)
-                if not await self._update("the large objects", stamp, depth, partial(copy, with_contents=True)):
-                    await self._update("new large objects", stamp, depth, partial(copy, with_contents=False))
+            for relation in await _read_relations(source, subscription.session, with_unlogged=True):
+                with _copying(relation.name):
+                    await _copy_relation(source, subscription, relation)
+            if all(await column(source, f"SELECT {HAS_LARGE_OBJECTS}")):
+                with _copying(_LARGE_OBJECTS):
+                    await copy_large_objects(source, subscription)
 
-    async def _update(self, name: str, stamp: str, depth: Depth, work: Callable[[], Awaitable[None]]) -> bool:
-        """Whether it was due."""
-        old_stamp, took_s, ended_at = self._last.get(name, ("", 0, 0))
-        began, is_cheap = time.monotonic(), took_s < _CHEAP_S
-        has_rested = is_cheap or began > ended_at + _REST_FACTOR * took_s
-        if not (depth == "all" or (depth == "cheap" and is_cheap) or (stamp != old_stamp and has_rested)):
-            return False
-        try:
-            await work()
-        except psycopg.Error as error:
-            reason = error.diag.message_primary or one_line(error)  # the detail would quote a row
-            raise NeonError(f"cannot copy {name}: {reason}") from error
-        self._last[name] = stamp, time.monotonic() - began, time.monotonic()
-        return True
+    async def copy_snapshot(self, source: Session, subscription: Subscription) -> None:
+        """Copy what a branch needs, as the source's open transaction sees it. The caller has the turn. Raises Rewritten.
+
+        A relation is locked only while it is read, so that the source's refreshes need not wait for the others. Those that
+        were rewritten during an earlier attempt are locked at once.
+        """
+        relations = await _read_relations(source, subscription.session, with_unlogged=False)
+        urgent = [relation for relation in relations if relation.name in self._often_rewritten]
+        for group in (urgent, *([relation] for relation in relations if relation not in urgent)):
+            async with source.transaction(force_rollback=True):
+                for relation in group:
+                    await self._lock(source, relation)
+                for relation in group:
+                    with _copying(relation.name):
+                        stamp = await _read_stamp(source, relation.name) if relation.is_populated else []
+                        if self._stamps.pop(relation.name, None) != stamp:
+                            await _copy_relation(source, subscription, relation)
+                        self._stamps[relation.name] = stamp
+        if all(await column(source, f"SELECT {HAS_LARGE_OBJECTS}")):
+            with _copying(_LARGE_OBJECTS):
+                may_stamp = all(await column(source, "SELECT has_table_privilege('pg_largeobject', 'SELECT')"))
+                stamps = [await _read_stamp(source, name) for name in _OF_LARGE_OBJECTS if may_stamp]
+                if self._stamps.pop(_LARGE_OBJECTS, None) != stamps or not may_stamp:
+                    await copy_large_objects(source, subscription)
+                self._stamps[_LARGE_OBJECTS] = stamps
+
+    async def _lock(self, source: Session, relation: _Relation) -> None:
+        if not relation.is_populated:
+            return
+        with _copying(relation.name):
+            await execute(source, "SELECT FROM ONLY {} LIMIT 0", sql.SQL(relation.name))  # LOCK refuses a materialized view
+            if any(await column(source, _IS_REWRITTEN, relation.name)):
+                self._often_rewritten.add(relation.name)
+                raise Rewritten(f"{relation.name} was refreshed or truncated during each attempt to read it")
+
+
+async def _read_stamp(source: Session, name: str) -> object:
+    return await rows(source, _STAMP.format(sql.Literal(name).as_string(), name))
+
+
+async def _read_relations(source: Session, here: Session, *, with_unlogged: bool) -> list[_Relation]:
+    versions, found = await column(here, "SELECT extname || ' ' || extversion FROM pg_extension"), []
+    for name, is_view, is_populated, is_unlogged, extension, condition, columns in await rows(source, _RELATIONS):
+        # Of another version of an extension, only the rows that it marks as the user's are right here.
+        is_same = extension is None or extension in versions
+        if (is_same or condition is not None) and (with_unlogged or not is_unlogged):
+            found.append(_Relation(name, is_view, is_populated, columns, "" if is_same else condition))
+    return found
 
 
 async def _copy_relation(source: Session, subscription: Subscription, relation: _Relation) -> None:
