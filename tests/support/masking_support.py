@@ -27,6 +27,11 @@ def rule(name, function=None, **how):
 KEEP_THE_REST = rule("*.*.*.*", keep=True)
 
 
+def left_out(*tables):
+    """The rules that accept a copy without the large objects, or without the rows of an extension's table."""
+    return [rule(f"{table}.all_rows", "NULL") for table in tables]
+
+
 def begin_copy(project, rules=None, **wish):
     body = {"branch": wish, "endpoints": [{"type": "read_write"}]}
     if rules is None:

@@ -16,7 +16,16 @@ from neon_services.ground.errors import ConfigError
 from neon_services.local.services import http
 from neon_services.protocols.pgwire import ServerError
 from tests.support.api_support import OWNER, ApiProject, now
-from tests.support.masking_support import KEEP_THE_REST, ask_storage, copy, pages_and_wal, rule, schema_dump, specs_on_host
+from tests.support.masking_support import (
+    KEEP_THE_REST,
+    ask_storage,
+    copy,
+    left_out,
+    pages_and_wal,
+    rule,
+    schema_dump,
+    specs_on_host,
+)
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 
@@ -33,6 +42,7 @@ FAKES = (
 )
 RULES = [
     KEEP_THE_REST,
+    *left_out("pg_catalog.pg_largeobject", "cron.job"),
     rule("users.email", "anon.pseudo_email(email)"),
     rule("users.name", "case when assert_unprivileged() then anon.fake_first_name() end"),
     rule("users.phone", "anon.partial(phone, 2, '***', 2)"),

@@ -16,7 +16,7 @@ from tests.ports import free_port
 from tests.suites.servers import Server
 from tests.suites.sources import fetch_tests
 from tests.support.api_support import ApiProject
-from tests.support.masking_support import KEEP_THE_REST, ask_storage, await_copy, begin_copy, pages_and_wal, rule
+from tests.support.masking_support import KEEP_THE_REST, ask_storage, await_copy, begin_copy, left_out, pages_and_wal, rule
 from tests.support.upgrade_support import server_of, succeed
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -71,7 +71,7 @@ def plant_markers(parent, directory):
     masks = [rule(["regression", *names], expression) for *names, expression in rows(parent, directory, RULES)]
     kept = [rule(["regression", *names, "last_value"], keep=True) for names in rows(parent, directory, SEQUENCES)]
     assert len(markers) > 40 and len(masks) > 150
-    return [KEEP_THE_REST, *masks, *kept], markers
+    return [KEEP_THE_REST, *masks, *kept, *left_out("regression.pg_catalog.pg_largeobject")], markers
 
 
 @contextlib.contextmanager

@@ -15,6 +15,7 @@ from psycopg import sql
 
 from neon_services.compute.jobs.copying.clients import Clients, CopyRefused, condition_name
 from neon_services.compute.jobs.copying.functions import KEY_SETTING, definitions
+from neon_services.compute.jobs.copying.omissions import check_omissions
 from neon_services.compute.jobs.copying.routines import IS_HARMLESS
 from neon_services.compute.jobs.copying.rules import Column, Path, assign_rules, digests
 from neon_services.compute.sessions import Server, Session, column, execute
@@ -91,7 +92,6 @@ class Rows:
         #: Digests of the columns that the wildcards may keep: those that were approved, or else those that exist now.
         self.covered_columns = approved_columns
         self._source, self._target, self._rules = source, target, rules
-        self._masked = {rule.path: rule for rule in rules if not rule.keep}
         self._options = f"{_READING} -c {KEY_SETTING}={secrets.token_hex(16)}"
         self._expressions: dict[Path, dict[str, sql.Composable]] = defaultdict(dict)  # by table and column
         self._hidden: set[Path] = set()  # columns that are masked, in their own table or in a descendant
@@ -101,6 +101,8 @@ class Rows:
 
         ``databases``: the settings of each.
         """
+        self._rules = await check_omissions(self._source.server, databases, self._rules)
+        masked = {rule.path: rule for rule in self._rules if not rule.keep}
         columns = [column for database in databases for column in await columns_of(self._source.server, database)]
         assigned = assign_rules(self._rules, columns, self.covered_columns)
         if self.covered_columns is None and any(ANY in rule.path for rule in self._rules):
@@ -110,14 +112,14 @@ class Rows:
         for path, rule in assigned.items():
             self._expressions[path[:3]][path[3]] = sql.Identifier(path[3]) if rule.keep else _expression(rule)
         for one in columns:
-            if one.path in self._masked or (one.path in assigned and not assigned[one.path].keep):
+            if one.path in masked or (one.path in assigned and not assigned[one.path].keep):
                 self._hidden |= {one.path, *one.inherits}
         # The temporary role gets only some of the settings, and no timeouts.
         await admin.execute("DELETE FROM pg_db_role_setting; UPDATE pg_database SET datconnlimit = -1 WHERE datconnlimit >= 0")
         await self._source.create_role(admin)
         for database in databases:
             await execute(admin, "GRANT CONNECT ON DATABASE {} TO {}", database, self._source.role)
-            rules = [rule for rule in self._masked.values() if rule.database_name == database]
+            rules = [rule for rule in masked.values() if rule.database_name == database]
             async with await self._source.server.connect(database) as inside:
                 await self._source.give_settings(inside, databases[database])
                 await inside.execute("UPDATE pg_event_trigger SET evtenabled = 'D'")

@@ -15,6 +15,13 @@ WHERE c.relkind IN ('r', 'p') AND n.nspname !~ '^pg_|^information_schema$'
   AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
   AND (current_database(), n.nspname, c.relname) <> ('postgres', 'public', 'health_check')
 ORDER BY 2, 3, a.attnum`;
+// A copy cannot have their rows, and goes on only if a rule says so.
+const LEFT_OUT = `SELECT current_database() AS database_name, n.nspname AS schema_name, c.relname AS table_name,
+  'all_rows' AS column_name, 'cannot be copied' AS type
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+WHERE c.relkind = 'r' AND (c.oid IN (SELECT unnest(extconfig) FROM pg_extension WHERE extname <> 'timescaledb')
+  OR (c.oid = 'pg_largeobject'::regclass AND EXISTS (SELECT FROM pg_largeobject_metadata)))
+ORDER BY 2, 3`;
 
 /** The expressions that fit a column's type, by name. */
 function masksFor(column, type) {
@@ -36,14 +43,15 @@ function masksFor(column, type) {
 
 function ruleRow({ type, ...column }) {
   const name = `${column.table_name}.${column.column_name}`;
-  const masks = masksFor(identifier(column.column_name), type);
+  const isLeftOut = type === "cannot be copied";
+  const masks = isLeftOut ? { "Leave out": "NULL" } : masksFor(identifier(column.column_name), type);
   const expression = input("", { "aria-label": `Expression for ${name}`, hidden: true });
   function onchange() {
     expression.required = choice.value in masks;
     expression.hidden = !expression.required;
     expression.value = masks[choice.value] ?? "";
   }
-  const choice = select("", [["", "Choose…"], "Keep", ...Object.keys(masks)], "", {
+  const choice = select("", [["", "Choose…"], ...(isLeftOut ? [] : ["Keep"]), ...Object.keys(masks)], "", {
     "aria-label": `Rule for ${name}`,
     required: true,
     onchange,
@@ -65,7 +73,7 @@ export function maskingRules(context) {
     const [connection, columns, time] = [await Connection.open(context), [], now()];
     for (const { value } of connection.database.options) {
       connection.database.value = value;
-      columns.push(...(await connection.use((uri) => lookUp(uri, COLUMNS), time)));
+      for (const query of [COLUMNS, LEFT_OUT]) columns.push(...(await connection.use((uri) => lookUp(uri, query), time)));
     }
     rows = columns.map(ruleRow);
     if (!rows.length) return h("p.muted", "The parent has no tables, so there is nothing to mask.");
