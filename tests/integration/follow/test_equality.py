@@ -46,6 +46,7 @@ create foreign data wrapper of_the_superuser
 """
 RIGHTS = """
 select m.rolname, m.rolcanlogin, m.rolcreatedb, m.rolconnlimit, m.rolconfig, r.rolname, pg_has_role(m.oid, r.oid, 'usage'),
+    m.rolvaliduntil::text is null, m.rolvaliduntil = 'infinity',
     pg_has_role(m.oid, r.oid, 'member with admin option'), has_database_privilege(m.oid, 'shop', 'create with grant option')
 from pg_roles m, pg_roles r
 where m.rolname ~ '^(reader|lead|chief|intern|gone)' and r.rolname ~ '^(app|pg_read_all|pg_mon)' order by 1, 6
@@ -164,7 +165,7 @@ def test_roles_and_the_databases_properties_stay_equal(sources, follow):
     source.sql(
         "create role lead createdb; grant app to lead with admin option; grant pg_read_all_data, pg_checkpoint to reader"
     )
-    source.sql("create role intern; create role gone; grant create on database shop to gone")
+    source.sql("create role intern valid until 'infinity'; create role gone; grant create on database shop to gone")
     source.sql("grant app to intern" + " with inherit false, set false" * (source.major >= 16))
     project = follow(source, method="logical")
     assert "roles lose these rights: pg_checkpoint of reader" in project.warnings

@@ -13,15 +13,16 @@ from neon_services.source.sessions import Session, column, rows
 
 _ROLES = "SELECT oid::text, rolname FROM pg_roles WHERE rolname !~ '^pg_' AND rolname <> ALL(%s)"
 #: Each row is one fact, as the statement that makes it true and the one that takes it back, in the order of execution.
-#: Settings are inserted, because ALTER ROLE would need each list taken apart.
+#: Settings are inserted, because ALTER ROLE would need each list taken apart. Nor can it take an expiry away.
 _FACTS = """
 WITH copied AS (SELECT * FROM pg_roles WHERE rolname = ANY(%s)),
     d AS (SELECT * FROM pg_database WHERE datname = current_database())
-SELECT format('ALTER ROLE %%I %%s CONNECTION LIMIT %%s VALID UNTIL %%L; COMMENT ON ROLE %%1$I IS %%5$L', rolname,
+SELECT format('ALTER ROLE %%I %%s CONNECTION LIMIT %%s; COMMENT ON ROLE %%1$I IS %%5$L; '
+    'UPDATE pg_authid SET rolvaliduntil = %%4$L WHERE rolname = %%1$L', rolname,
     (SELECT string_agg(CASE WHEN has THEN word ELSE 'NO' || word END, ' ') FROM unnest(
         ARRAY[rolcanlogin, rolinherit, rolbypassrls, rolcreatedb, rolcreaterole],
         ARRAY['LOGIN', 'INHERIT', 'BYPASSRLS', 'CREATEDB', 'CREATEROLE']) AS attribute(has, word)),
-    rolconnlimit, coalesce(rolvaliduntil, 'infinity'), shobj_description(oid, 'pg_authid')), '' FROM copied
+    rolconnlimit, rolvaliduntil, shobj_description(oid, 'pg_authid')), '' FROM copied
 UNION ALL SELECT format('GRANT %%s TO %%s %%s', roleid::regrole, member::regrole, {options}),
     string_agg(format('REVOKE %%s FROM %%s %%s CASCADE', roleid::regrole, member::regrole, {grantor}), '; ')
     FROM pg_auth_members WHERE member IN (SELECT oid FROM copied)
