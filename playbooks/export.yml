@@ -3,7 +3,7 @@
 #   ansible-playbook playbooks/export.yml -i inventory/mine -e export_branch=shop/main -e export_directory=/srv/shop
 #
 # The directory is created on the host of the project's pageserver. The branch keeps serving.
-# Optional: export_lsn, export_owner.
+# Optional: export_lsn, export_owner, export_discard_unlogged.
 #
 # More: docs/use/import-export.md
 
@@ -51,10 +51,11 @@
           - "{{ __export_timeline.tenant }}/{{ __export_timeline.timeline }}"
           - --directory={{ export_directory }}
           - --owner={{ export_owner | default('postgres') }}
+        __export_discarded: "{{ export_discard_unlogged | default([]) | neon_list | map('regex_replace', '^', '--discard-unlogged=') | list }}"
       block:
         - name: Write the data directory
           neon_admin:
-            arguments: "{{ __export_arguments + (['--lsn=' ~ export_lsn] if export_lsn is defined else []) }}"
+            arguments: "{{ __export_arguments + __export_discarded + (['--lsn=' ~ export_lsn] if export_lsn is defined else []) }}"
           delegate_to: "{{ __export_host }}"
           register: __export
 

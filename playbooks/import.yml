@@ -4,7 +4,7 @@
 #
 # The source's password is import_password, by default PGPASSWORD of the control node.
 # Optional: import_port, import_user, import_dbname, import_sslmode, import_sslrootcert.
-# Not with logical: import_allow_login, import_discard_unlogged, import_rebuild_indexes.
+# Not with logical: import_allow_login, import_discard_unlogged, import_rebuild_indexes, import_drop_libraries.
 # With import_follow=physical or logical the project follows the source; optional then: import_slot, import_max_rate.
 # Only with logical: import_exclude_schemas, import_exclude_tables, import_exclude_extensions, import_include_provider.
 # A control plane's host connects to the source, or a compute host to follow it. A failed import leaves no project, and can be repeated.
@@ -65,6 +65,7 @@
           - "{{ ['--include-provider'] if import_include_provider | default(false) | bool else [] }}"
           - "{{ import_allow_login | default([]) | neon_list | map('regex_replace', '^', '--allow-login=') | list }}"
           - "{{ import_discard_unlogged | default([]) | neon_list | map('regex_replace', '^', '--discard-unlogged=') | list }}"
+          - "{{ import_drop_libraries | default([]) | neon_list | map('regex_replace', '^', '--drop-library=') | list }}"
           - "{{ ['--rebuild-indexes'] if import_rebuild_indexes | default(false) | bool else [] }}"
           - --password-stdin
           - --

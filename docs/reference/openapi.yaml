@@ -3596,6 +3596,11 @@ components:
           items: {type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
           default: []
         rebuild_indexes: {description: Rebuild the indexes whose collation has another version here., type: boolean, default: false}
+        drop_library:
+          description: Libraries that the source preloads, and the project need not.
+          type: array
+          items: {type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
+          default: []
       additionalProperties: false
     FollowingProject:
       type: object

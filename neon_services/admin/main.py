@@ -217,6 +217,7 @@ def make_parser() -> argparse.ArgumentParser:
     sub.add_argument("--directory", type=Path, metavar="DIR", help="a new directory (default: tar on standard output)")
     sub.add_argument("--owner", metavar="USER", help="system user who gets the directory (default: you, or postgres for root)")
     sub.add_argument("--lsn", type=_lsn, help="LSN to export at (default: the end of the timeline)")
+    _add_discard_option(sub)
     backup.add_backup_options(command("backup", "write or extend a backup that stock Postgres restores", backup.back_up))
     sub = command("verify-backup", "restore a backup with stock Postgres, and check it", lambda _, a: backup.verify(a))
     sub.set_defaults(find_cluster=lambda _: None)
@@ -279,19 +280,24 @@ def _add_source_options(parser: argparse.ArgumentParser, *, is_new: bool) -> Non
     _add_consent_options(parser)
 
 
+def _add_discard_option(parser: argparse.ArgumentParser) -> None:
+    text = "leave the rows of this unlogged table behind; * stands for any text; repeatable"
+    parser.add_argument("--discard-unlogged", action="append", metavar="DATABASE.SCHEMA.NAME", help=text)
+
+
 def _add_consent_options(parser: argparse.ArgumentParser) -> None:
     text = "keep this role's password although the source's pg_hba.conf does not admit it; repeatable"
     parser.add_argument("--allow-login", action="append", metavar="ROLE", help=text)
-    text = "leave the rows of this unlogged table behind; * stands for any text; repeatable"
-    parser.add_argument("--discard-unlogged", action="append", metavar="DATABASE.SCHEMA.NAME", help=text)
+    _add_discard_option(parser)
     text = "accept other collation versions than the source's, and rebuild the affected indexes"
     parser.add_argument("--rebuild-indexes", action="store_true", help=text)
+    text = "go on without this library that the source preloads; * stands for any text; repeatable"
+    parser.add_argument("--drop-library", action="append", metavar="NAME", help=text)
 
 
 def _consent(arguments: argparse.Namespace) -> dict[str, Any]:
-    return {
-        name: value for name in ("allow_login", "discard_unlogged", "rebuild_indexes") if (value := getattr(arguments, name))
-    }
+    names = "allow_login", "discard_unlogged", "rebuild_indexes", "drop_library"
+    return {name: value for name in names if (value := getattr(arguments, name))}
 
 
 def _login(arguments: argparse.Namespace, *, for_follower: bool) -> dict[str, str]:
@@ -347,12 +353,13 @@ def _cut_over(cluster: Cluster, arguments: argparse.Namespace) -> Result:
 
 
 def _export(cluster: Cluster, arguments: argparse.Namespace) -> Result | None:
+    name, discarded = arguments.timeline, arguments.discard_unlogged or []
     if arguments.directory is not None:
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
-        return transfer.export_directory(cluster, arguments.timeline, arguments.lsn, arguments.directory, arguments.owner)
+        return transfer.export_directory(cluster, name, arguments.lsn, arguments.directory, arguments.owner, discarded)
     if arguments.owner is not None:
         raise ConfigError("--owner needs --directory")
-    transfer.export(cluster, arguments.timeline, arguments.lsn, sys.stdout.buffer)
+    transfer.export(cluster, name, arguments.lsn, sys.stdout.buffer, discarded)
     return None
 
 

@@ -40,7 +40,7 @@ class Source:
         async with connect(self._login, "true"):  # a refusal comes before the cluster is touched
             unlogged, collations = await read_databases(self._login, with_empty=False)
         found = msgspec.to_builtins({"logins": logins, "collations": collations, "survey": Survey(unlogged)})
-        return {name: facts[name] for name in ("pg_version", "database", "locales", "settings")} | dict(found)
+        return {name: facts[name] for name in ("pg_version", "database", "locales", "settings", "libraries")} | dict(found)
 
     def base_backup(self, progress: Progress) -> Iterator[bytes]:
         """A tar of the data directory with its WAL, from Postgres 15 or later."""

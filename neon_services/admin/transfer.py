@@ -17,8 +17,9 @@ from neon_services.admin.source import Source
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.ids import TimelineId
-from neon_services.ground.lsn import Lsn, format_lsn
+from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.protocols import pgclient
+from neon_services.source.consent import judge_export
 
 
 def import_backup(cluster: Cluster, name: str, backup: BinaryIO, consent: Mapping[str, object]) -> Result:
@@ -61,26 +62,39 @@ def import_project(cluster: Cluster, name: str, login: Mapping[str, str], consen
     return Result([row], made["uri"], made["problems"])
 
 
-def export_directory(cluster: Cluster, name: str, lsn: Lsn | None, directory: Path, owner: str | None) -> Result:
+def export_directory(
+    cluster: Cluster, name: str, lsn: Lsn | None, directory: Path, owner: str | None, discarded: list[str]
+) -> Result:
     progress = Progress()
     _, timeline = cluster.timeline(name)
     settings = cluster.report(f"/control/v1/timeline/{timeline.id}/settings") or {}
     with unpacking(directory, owner, settings) as target:
-        export(cluster, name, lsn, target, progress)
+        export(cluster, name, lsn, target, discarded, progress)
         progress.end()
     major = int((directory / "PG_VERSION").read_text())
     return Result(message=f"{directory} is a data directory for Postgres {major}, owned by {directory.owner()}.")
 
 
-def export(cluster: Cluster, name: str, lsn: Lsn | None, target: IO[bytes], progress: Progress | None = None) -> None:
+def export(
+    cluster: Cluster, name: str, lsn: Lsn | None, target: IO[bytes], discarded: list[str], progress: Progress | None = None
+) -> None:
+    """``discarded`` are the patterns of the unlogged tables that may be empty."""
     if target.isatty():
         raise ConfigError("export writes a tar archive to its standard output: redirect that to a file")
     tenant, timeline = cluster.timeline(name)
     if lsn is not None and lsn > (end := end_lsn(cluster, name)):  # the pageserver would wait for it for minutes
         raise ConfigError(f"--lsn {format_lsn(lsn)} is beyond the end of the timeline, {format_lsn(end)}")
+    if lsn is None and cluster.control_plane is not None:
+        verified = cluster.control("POST", f"/control/v1/timeline/{timeline.id}/verify_end")["lsn"]
+        lsn = parse_lsn(verified) if verified else None
     if lsn is None:
         wait_for_commits(cluster, name)
     pageserver = cluster.node(PAGESERVER, tenant.pageserver)
+    query = "" if lsn is None else f"?lsn={quote(format_lsn(lsn), safe='')}"
+    path = f"/v1/tenant/{tenant.id}/timeline/{timeline.id}/unlogged{query}"
+    unlogged = cluster.client.call(Scope.PAGESERVER_API, "GET", pageserver.http, path, timeout_s=300)
+    if refusal := judge_export(unlogged["lacking"], discarded):
+        raise NeonError(printable(refusal))
 
     async def download() -> None:
         assert pageserver.pg is not None
@@ -93,7 +107,7 @@ def export(cluster: Cluster, name: str, lsn: Lsn | None, target: IO[bytes], prog
                 "only: run neon-admin on the pageserver's host"
             ) from None
         try:
-            position = "latest" if lsn is None else format_lsn(lsn)
+            position = unlogged["lsn"]  # an endpoint that starts meanwhile would void the contents at the end
             async for chunk in session.copy_out(f"fullbackup {tenant.id} {timeline.id} {position}"):
                 target.write(chunk)
                 if progress is not None:

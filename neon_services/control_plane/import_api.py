@@ -14,8 +14,16 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api.catalog import add_database, add_role
+from neon_services.control_plane.api.copies import Point
 from neon_services.control_plane.api.follow.follow import CutoverBody, FollowBody, FollowWork, SourceChange
-from neon_services.control_plane.api.imports import add_imported_project, check_computes, check_source, free_owner_name
+from neon_services.control_plane.api.follow.source_lag import catch_up, verified
+from neon_services.control_plane.api.imports import (
+    add_imported_project,
+    check_computes,
+    check_source,
+    free_owner_name,
+    libraries_to_preload,
+)
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.api.settings import apply_settings, defaults_of
 from neon_services.control_plane.nodes.attachments import Attachments, pageserver_url
@@ -45,6 +53,7 @@ class Import(msgspec.Struct):
     database: str  # of the connection string
     locales: list[str] = []
     settings: dict[str, str] = {}
+    libraries: list[str] = []  # begin takes out those that the project does not get
     logins: Logins | None = None
     collations: list[Collation] = []
     survey: Survey = Survey()  # begin adds the mismatches of the collations
@@ -56,7 +65,7 @@ class Import(msgspec.Struct):
 
 
 class ImportApi:
-    """The routes below ``/control/v1/import`` and ``/control/v1/follow``, and one for an export."""
+    """The routes below ``/control/v1/import`` and ``/control/v1/follow``, and those for an export."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -74,6 +83,7 @@ class ImportApi:
             web.post("/control/v1/import/finish", _handler(self.finish)),
             web.post("/control/v1/import/discard", _handler(self.discard)),
             web.get("/control/v1/timeline/{timeline}/settings", _handler(self.settings, dict)),
+            web.post("/control/v1/timeline/{timeline}/verify_end", _handler(self.verified_end, dict)),
             web.post("/control/v1/follow", _handler(follow.create, FollowBody)),
             web.get("/control/v1/follow/{project}", _handler(status, dict)),
             web.patch("/control/v1/follow/{project}", _handler(follow.update, SourceChange)),
@@ -86,6 +96,7 @@ class ImportApi:
         services, project_id = self._services, new_id()
         state = await services.log.read()
         await check_computes(services, state, wish.pg_version, wish.locales, wish.settings)
+        wish.libraries = await libraries_to_preload(services, state, wish.pg_version, wish.libraries, wish.consent)
         if wish.collations:
             order = Order("collate", Login("none"), "", collations=wish.collations)
             found = (await services.followers.inspect(state, order, wish.pg_version)).survey or Survey()
@@ -154,6 +165,14 @@ class ImportApi:
                 return {name: value for name, value in found.items() if changes_answers(name)}
         return {}
 
+    async def verified_end(self, timeline: str, _: object) -> dict[str, str]:
+        """The LSN at which an export of a logical follower has a state of the source; "" for any other timeline."""
+        for project_id, project in (await self._services.log.read()).peek():
+            if (follow := project.follow) and follow.is_logical and follow.timeline == timeline and not follow.ended_at:
+                await catch_up(self._services, project_id, follow.branch, waits=True)
+                return {"lsn": (await verified(self._services, project_id, Point(timeline, ""), is_exact=False)).lsn}
+        return {"lsn": ""}
+
     async def discard(self, wish: Import) -> None:
         """Have the tenant deleted in the background, unless it has become a project."""
         project_id = new_id()
@@ -208,4 +227,4 @@ def _add_project(state: State, wish: Import, project_id: str, endpoint_id: str) 
     if _is_decided(state, wish):
         raise Refused(409, f"a later import of {wish.name!r} has replaced this one")
     ids = project_id, new_id("br-"), endpoint_id
-    return add_imported_project(state, _project(state, wish), ids, wish.timeline_id, wish.settings, wish.survey)
+    return add_imported_project(state, _project(state, wish), ids, wish.timeline_id, wish.settings, wish.survey, wish.libraries)

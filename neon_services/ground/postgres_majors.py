@@ -25,6 +25,7 @@ class PostgresMajor:
     dropped_statistics_size: int  #: of an item in commit records: 18 widened ids of statistics objects
     has_wal_summaries: bool  #: the server expects a directory pg_wal/summaries
     membership_has_oid: bool  #: rows of pg_auth_members begin with an oid of their own
+    class_has_all_frozen: bool  #: rows of pg_class have the column relallfrozen
     has_transaction_timeout: bool  #: the settings transaction_timeout and event_triggers exist
     origins_setting: str  #: the setting that limits replication origins
     initdb_enables_checksums: bool  #: unless told not to; pages made by WAL redo have none
@@ -44,6 +45,7 @@ MAJORS = {
         dropped_statistics_size=12,
         has_wal_summaries=False,
         membership_has_oid=False,
+        class_has_all_frozen=False,
         has_transaction_timeout=False,
         origins_setting="max_replication_slots",
         initdb_enables_checksums=False,
@@ -61,6 +63,7 @@ MAJORS = {
         dropped_statistics_size=12,
         has_wal_summaries=False,
         membership_has_oid=True,
+        class_has_all_frozen=False,
         has_transaction_timeout=False,
         origins_setting="max_replication_slots",
         initdb_enables_checksums=False,
@@ -78,6 +81,7 @@ MAJORS = {
         dropped_statistics_size=12,
         has_wal_summaries=True,
         membership_has_oid=True,
+        class_has_all_frozen=False,
         has_transaction_timeout=True,
         origins_setting="max_replication_slots",
         initdb_enables_checksums=False,
@@ -95,6 +99,7 @@ MAJORS = {
         dropped_statistics_size=16,
         has_wal_summaries=True,
         membership_has_oid=True,
+        class_has_all_frozen=True,
         has_transaction_timeout=True,
         origins_setting="max_active_replication_origins",
         initdb_enables_checksums=True,

@@ -40,6 +40,7 @@ SOURCE_SETTINGS = [
     *("row_security", "lo_compat_privileges", "createrole_self_grant", "restrict_nonsystem_relation_kind"),
     *("gin_fuzzy_search_limit", "synchronize_seqscans", "check_function_bodies", "cron.timezone"),
     *("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"),
+    *("default_toast_compression", "default_table_access_method", "event_triggers", "cron.database_name"),
 ]
 #: These prefixes configure our own library, the logs or a managed service, and not the queries.
 _OF_OPERATION = (
@@ -47,7 +48,6 @@ _OF_OPERATION = (
     "neon_collations.",
     "auto_explain.",
     "pg_stat_statements.",
-    "pgaudit.",
     "cron.",
     "rds.",
     "cloudsql.",
@@ -132,6 +132,7 @@ class Consent(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tru
         list[_Word], about("Unlogged tables whose rows may stay behind, each as DATABASE.SCHEMA.TABLE. * stands for any text.")
     ] = []
     rebuild_indexes: Annotated[bool, about("Rebuild the indexes whose collation has another version here.")] = False
+    drop_library: Annotated[list[_Word], about("Libraries that the source preloads, and the project need not.")] = []
 
 
 class Logins(Struct, frozen=True):
@@ -241,6 +242,7 @@ class Facts(Struct, frozen=True):
     system_id: _Word = ""
     owners: list[_Word] = []  #: its roles that are named like the owner of a project
     exclusions: Exclusions | None = None  #: the order's, and the provider's
+    libraries: list[_Word] = []  #: that it preloads, and that the copy needs
 
 
 class Report(Struct, omit_defaults=True):

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.follow import Facts
 from neon_services.source.sessions import Session, column
-from neon_services.source.settings import read_settings
+from neon_services.source.settings import read_libraries, read_settings
 
 
 async def describe(session: Session, login: Mapping[str, str], *, one_database: bool = False) -> Facts:
@@ -17,7 +17,8 @@ async def describe(session: Session, login: Mapping[str, str], *, one_database: 
         "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"
         " ORDER BY datistemplate, datname = 'postgres', oid",
     )
-    return Facts(session.info.server_version // 10000, login.get("dbname", databases[0]), sorted(locales), settings)
+    major, database = session.info.server_version // 10000, login.get("dbname", databases[0])
+    return Facts(major, database, sorted(locales), settings, libraries=await read_libraries(session))
 
 
 async def check_base_backup(session: Session) -> None:

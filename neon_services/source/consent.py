@@ -10,6 +10,22 @@ def _some(names: Collection[str], most: int = 20) -> str:
     return ", ".join(sorted(names)[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
+def unnamed(names: Collection[str], patterns: list[str]) -> list[str]:
+    """The names that the operator's patterns do not cover."""
+    named = re.compile(name_pattern(patterns), re.DOTALL)
+    return [name for name in names if not named.fullmatch(name)]
+
+
+def judge_export(lacking: Collection[str], discarded: list[str]) -> str:
+    """Why an export is refused whose unlogged tables and sequences would be empty."""
+    if not (lost := unnamed(lacking, discarded)):
+        return ""
+    return (
+        f"the export would lack the contents of the unlogged tables and sequences {_some(lost)}, which only a clean stop "
+        "stores: suspend the branch's endpoint and export its end, or name each with --discard-unlogged"
+    )
+
+
 def judge_source(
     logins: Logins | None, survey: Survey | None, consent: Consent, *, is_backup: bool = False
 ) -> tuple[str, list[str]]:
@@ -31,8 +47,7 @@ def judge_source(
         warnings.append(
             f"the role cannot read the configuration files, so a custom setting may be missed: run `{SOURCE_GRANT}`"
         )
-    discarded = re.compile(name_pattern(consent.discard_unlogged), re.DOTALL)
-    if lost := [name for name in survey.unlogged if not discarded.fullmatch(name)]:
+    if lost := unnamed(survey.unlogged, consent.discard_unlogged):
         unknown = ". DATABASE.* is a database to which the role cannot log in" * any(name.endswith(".*") for name in lost)
         refusals.append(
             f"a base backup lacks the contents of the unlogged tables and sequences {_some(lost)}: make them LOGGED at the "

@@ -1,12 +1,13 @@
 """The settings of a source's server that its data need, or that change the answers to queries."""
 
+from neon_services.protocols.extensions import SUPPORTED
 from neon_services.protocols.follow import SOURCE_SETTINGS, changes_answers
 from neon_services.source.sessions import Session, column, rows
 
 MAY_READ = "SELECT has_table_privilege(%s, 'SELECT') AND has_function_privilege(%s, 'EXECUTE')"
 _OF_THE_SERVER = ("configuration file", "command line", "environment variable")
 #: A compute has other defaults for these than a server without a configuration file.
-_ALSO_BY_DEFAULT = ("timezone", "default_text_search_config")
+_ALSO_BY_DEFAULT = ("timezone", "default_text_search_config", "cron.database_name")
 #: The query has no operator or function, because it runs under the search_path of the server's configuration.
 _LIVE = "SET LOCAL search_path TO DEFAULT", "SELECT name, setting, source, context FROM pg_catalog.pg_settings"
 _IN_FILES = "SELECT lower(name), setting FROM pg_file_settings WHERE error IS NULL ORDER BY seqno"
@@ -22,10 +23,25 @@ SELECT name, current_setting(name, true) FROM (
         AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
 ) AS mentioned(name) WHERE current_setting(name, true) <> '' AND name NOT IN (SELECT lower(name) FROM pg_settings)
 """
+_PRELOADS = "name IN ('shared_preload_libraries', 'session_preload_libraries')"
+#: A role that may not read those settings still sees the extensions and the settings that a library has defined.
+_TRACES = "SELECT extname::text FROM pg_extension UNION SELECT split_part(name, '.', 1) FROM pg_settings"
 
 
 async def may_read_settings_files(session: Session) -> bool:
     return all(await column(session, MAY_READ, "pg_file_settings", "pg_show_all_file_settings()"))
+
+
+async def read_libraries(session: Session) -> list[str]:
+    """The names of those that the server loads for all sessions."""
+    lists = await column(session, f"SELECT setting FROM pg_settings WHERE {_PRELOADS}")
+    if not lists and await may_read_settings_files(session):
+        lists = await column(session, f"SELECT setting FROM pg_file_settings WHERE applied AND {_PRELOADS}")
+    if not lists:
+        traces = await column(session, _TRACES)
+        lists = [one.preload for one in SUPPORTED.values() if one.preload in traces]
+    paths = (path.strip().strip('"') for path in ",".join(lists).split(","))
+    return sorted({path.rpartition("/")[2].removesuffix(".so") for path in paths} - {"", "neon"})
 
 
 async def read_settings(session: Session) -> dict[str, str]:

@@ -8,14 +8,25 @@ from neon_services.control_plane.api.postgres_settings import checkable
 from neon_services.control_plane.api.projects import ProjectWish, apply_wish
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.client import NodeError
+from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES, PRELOAD
 from neon_services.control_plane.state.limits import is_harmless
-from neon_services.control_plane.state.model import Branch, Project, Refused, State, Timeline
+from neon_services.control_plane.state.model import Branch, Preload, Project, Refused, State, Timeline
 from neon_services.control_plane.state.placement import choose_safekeepers
 from neon_services.protocols.collations import REBUILD_SETTING
 from neon_services.protocols.follow import Consent, Logins, Survey
-from neon_services.source.consent import judge_source
+from neon_services.source.consent import judge_source, unnamed
 
 _OWNER = "neondb_owner"
+
+
+async def _objection(services: Services, state: State, major: int, settings: dict[str, str]) -> str:
+    try:
+        await services.computes.ask_any_host(state, major, "POST", "check_settings", {"settings": settings, "compute_units": 1})
+    except NodeError as error:
+        if error.may_pass:
+            raise
+        return error.reason
+    return ""
 
 
 async def check_computes(services: Services, state: State, major: int, locales: list[str], settings: dict[str, str]) -> None:
@@ -28,23 +39,29 @@ async def check_computes(services: Services, state: State, major: int, locales: 
             f"{', '.join(map(str, majors)) or 'none'}): install it, or use pg_dump and pg_restore",
         )
 
-    async def objection(tried: dict[str, str]) -> str:
-        try:
-            await services.computes.ask_any_host(
-                state, major, "POST", "check_settings", {"settings": tried, "compute_units": 1}
-            )
-        except NodeError as error:
-            if error.may_pass:
-                raise
-            return error.reason
-        return ""
-
-    if missing := [name for name in locales if "lc_time" in await objection({"lc_time": name})]:
+    if missing := [name for name in locales if "lc_time" in await _objection(services, state, major, {"lc_time": name})]:
         raise Refused(
             422, f"the compute hosts lack the source's locale {', '.join(missing)}: add it to postgres_locales and run site.yml"
         )
-    if reason := await objection(checkable(settings)):
+    if reason := await _objection(services, state, major, checkable(settings)):
         raise Refused(422, f"a compute does not start with the source's settings: {reason}")
+
+
+async def libraries_to_preload(
+    services: Services, state: State, major: int, theirs: list[str], consent: Consent | None
+) -> list[str]:
+    """Those of a source's libraries that its project gets. A logical follower has no ``consent``. Raises Refused, NodeError."""
+    wanted = [name for name in unnamed(theirs, consent.drop_library if consent else []) if name not in DEFAULT_LIBRARIES]
+    remedy = "leave each out with --drop-library" if consent else "use --exclude-extension"
+    if refused := [name for name in wanted if name not in services.preload_libraries]:
+        raise Refused(
+            422,
+            f"the source preloads {', '.join(refused)}, which projects may not preload here: allow that in the cluster "
+            f"(docs/use/extensions.md), or {remedy}",
+        )
+    if wanted and (reason := await _objection(services, state, major, {PRELOAD: ",".join(wanted)})):
+        raise Refused(422, f"a compute does not start with the source's libraries: {reason}. Install them, or {remedy}")
+    return wanted
 
 
 def check_source(logins: Logins | None, survey: Survey | None, consent: Consent) -> list[str]:
@@ -85,7 +102,13 @@ def free_owner_name(taken: Collection[str]) -> str:
 
 
 def add_imported_project(
-    state: State, project: Project, ids: tuple[str, str, str], timeline: str, settings: dict[str, str], survey: Survey | None
+    state: State,
+    project: Project,
+    ids: tuple[str, str, str],
+    timeline: str,
+    settings: dict[str, str],
+    survey: Survey | None,
+    libraries: list[str],
 ) -> Branch:
     """Add it to a draft; its branch. ``ids`` are those of project, branch and endpoint. Raises Refused, NoRoom."""
     (project_id, branch_id, endpoint_id), now = ids, time.time()
@@ -93,6 +116,7 @@ def add_imported_project(
         if other.name == project.name and not (other.deleting or other.recoverable_until):
             raise Refused(409, f"project {project.name!r} exists already, as {other_id}: delete it, or choose another name")
     apply_wish(project, ProjectWish(name=project.name))
+    project.preload = Preload(libraries=libraries) if libraries else None
     project.timelines[timeline] = Timeline(safekeepers=choose_safekeepers(state), created_at=now)
     project.branches[branch_id] = Branch(name="main", timeline=timeline, created_at=now, updated_at=now, default=True)
     take_settings(project, branch_id, {}, settings, survey)

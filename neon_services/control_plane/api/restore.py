@@ -62,7 +62,7 @@ class RestoreHandlers:
             if wish.preserve_under_name:
                 derive(project, before, branch_id)
                 keep(project, kept_id, replace(before, name=check_free(project, wish.preserve_under_name)), now)
-            branch.parent_lsn, branch.parent_time = wish.source_lsn or "", wish.source_timestamp or ""
+            branch.parent_lsn, branch.parent_time = wish.source_lsn or "", point.time or wish.source_timestamp or ""
             branch.last_reset_at = branch.updated_at = now
             if branch.expires_at:
                 branch.expires_at = max(branch.expires_at, now + branch.ttl_s)

@@ -128,7 +128,7 @@ class SnapshotHandlers:
             nonlocal operation
             project = state.project(project_id)
             snapshot = add_snapshot(state, project, snapshot_id, branch_id, point, query.get("name", ""))
-            snapshot.parent_time, snapshot.expires_at = query.get("timestamp", ""), expires_at
+            snapshot.parent_time, snapshot.expires_at = point.time or query.get("timestamp", ""), expires_at
             operation = add_operation(project, "create_branch", branch=branch_id)
 
         await self._services.change(project_id, f"snapshot of {branch_id}", create)

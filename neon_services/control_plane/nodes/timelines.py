@@ -327,6 +327,12 @@ class TimelineKeeper:
         except msgspec.DecodeError as error:
             raise NodeError(f"timeline {timeline_id} has a malformed note of its follower at {lsn}: {error}", 422) from None
 
+    async def unlogged(self, state: State, project: Project, timeline_id: str) -> list[str]:
+        """The unlogged tables and sequences whose contents a timeline lacks at its end. Raises NodeError."""
+        query = f"committed_lsn={quote(await self._committed(state, project, timeline_id), safe='')}"
+        found = await self._pageserver("GET", f"{self.tenant_url(state, project)}/timeline/{timeline_id}/unlogged?{query}")
+        return list(found["lacking"])
+
     async def commit_time(self, state: State, project: Project, timeline_id: str, lsn: str = "") -> float:
         """Of the last commit up to an LSN, or of all that the pageserver has. Raises NodeError."""
         url = f"{self.tenant_url(state, project)}/timeline/{timeline_id}/get_timestamp_of_lsn"

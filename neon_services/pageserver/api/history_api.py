@@ -18,16 +18,17 @@ from neon_services.ground.lsn import Lsn, branch_lsn, format_lsn, parse_lsn
 from neon_services.ground.pgtime import precise_time
 from neon_services.pageserver.catalogs.shared_catalogs import read_shared_catalogs
 from neon_services.pageserver.catalogs.timestamps import find_lsn, newest_commit_us
+from neon_services.pageserver.catalogs.unlogged import lacking_unlogged
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
 from neon_services.pageserver.compaction.detach import detach_from_ancestor
 from neon_services.pageserver.compaction.image_creation import create_image_layers
-from neon_services.pageserver.keys import aux_file
 from neon_services.pageserver.maintenance.repair import scrub_timeline
 from neon_services.pageserver.page_service.basebackup import BasebackupOptions, BasebackupRefused, basebackup
 from neon_services.pageserver.tenants.tenant import Tenant
+from neon_services.pageserver.timeline.aux_files import read_aux_file
 from neon_services.pageserver.timeline.retention import GarbageCollected
-from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
-from neon_services.protocols.aux_files import SOURCE_STATE, decode_aux_files
+from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.protocols.aux_files import SOURCE_STATE
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +60,7 @@ class HistoryApi:
         router.add_get(timeline + "/fullbackup", scoped(Needs.SERVICE, self.fullbackup), allow_head=False)
         router.add_get(timeline + "/catalog", scoped(Needs.SERVICE, self.catalog))
         router.add_get(timeline + "/source_state", scoped(Needs.SERVICE, self.source_state))
+        router.add_get(timeline + "/unlogged", scoped(Needs.SERVICE, self.unlogged))
         router.add_get(timeline + "/get_lsn_by_timestamp", scoped(Needs.TENANT, self.get_lsn_by_timestamp))
         router.add_get(timeline + "/get_timestamp_of_lsn", scoped(Needs.TENANT, self.get_timestamp_of_lsn))
 
@@ -173,11 +175,16 @@ class HistoryApi:
         timeline, lsn = await self._timeline_of(request), branch_lsn(parse_lsn(request.query.get("lsn", "")))
         await timeline.wait_lsn(lsn, _WAIT_FOR_WAL_S)
         with timeline.retention_at(lsn).reading(lsn):
-            try:
-                files = dict(decode_aux_files(await timeline.get(*aux_file(SOURCE_STATE), lsn)))
-            except MissingKey:
-                files = {}
-        return json_response({"note": files.get(SOURCE_STATE, b"").decode(errors="replace")})
+            return json_response({"note": (await read_aux_file(timeline, SOURCE_STATE, lsn)).decode(errors="replace")})
+
+    async def unlogged(self, request: web.Request) -> web.Response:
+        """The unlogged tables and sequences whose contents a backup lacks, at ``lsn`` or at the end; and that LSN."""
+        timeline = await self._timeline_of(request)
+        if "lsn" in request.query:
+            await timeline.wait_lsn(lsn := parse_lsn(request.query["lsn"]), _WAIT_FOR_WAL_S)
+        else:
+            lsn = await timeline.latest_lsn(_WAIT_FOR_WAL_S, parse_lsn(request.query.get("committed_lsn", "0/0")))
+        return json_response({"lsn": format_lsn(lsn), "lacking": await lacking_unlogged(timeline, lsn)})
 
     async def get_lsn_by_timestamp(self, request: web.Request) -> web.Response:
         timeline = await self._timeline_of(request)

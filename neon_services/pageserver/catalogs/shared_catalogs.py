@@ -36,7 +36,7 @@ async def read_shared_catalogs(timeline: Timeline, lsn: Lsn) -> StoredCatalog:
     membership = struct.Struct("<4xII" if postgres_major(timeline.pg_version).membership_has_oid else "<II")
     try:
         roles: list[tuple[Any, ...]] = sorted((*_ROLE.unpack_from(row.data), row) for row in role_rows)
-        names = {oid: _name(name) for oid, name, *_ in roles}
+        names = {oid: decode_name(name) for oid, name, *_ in roles}
         privileged = {oid for oid, _, superuser, *_ in roles if superuser or names[oid] in HOST_ROLES}
         reaching = _with_members(privileged, [membership.unpack_from(row.data) for row in member_rows])
         stored_roles = []
@@ -46,7 +46,9 @@ async def read_shared_catalogs(timeline: Timeline, lsn: Lsn) -> StoredCatalog:
         databases = sorted(_DATABASE_ROW.unpack_from(row.data) for row in database_rows)
     except (struct.error, IndexError) as error:
         raise CorruptionError(f"timeline {timeline}: a shared catalog has a malformed row: check it with pg_amcheck") from error
-    return StoredCatalog(stored_roles, [StoredDatabase(oid, _name(name), names.get(dba, "")) for oid, name, dba in databases])
+    return StoredCatalog(
+        stored_roles, [StoredDatabase(oid, decode_name(name), names.get(dba, "")) for oid, name, dba in databases]
+    )
 
 
 async def stand_in_superuser(timeline: Timeline, lsn: Lsn) -> str | None:
@@ -55,7 +57,7 @@ async def stand_in_superuser(timeline: Timeline, lsn: Lsn) -> str | None:
     return None if "cloud_admin" in names else next((name for name in names if re.fullmatch(PLAIN_ROLE, name)), None)
 
 
-def _name(padded: bytes) -> str:
+def decode_name(padded: bytes) -> str:
     return padded.partition(b"\0")[0].decode(errors="replace")
 
 

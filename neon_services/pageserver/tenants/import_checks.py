@@ -22,6 +22,7 @@ Run = Callable[[str, str], object]
 
 _SETTING = re.compile(r"(?m)^[ \t]*([\w.]+)[ \t=]*(?:'((?:[^'\\\n]|''|\\.)*)'|([^\s#']+))")
 _OF_THE_CONTROL_FILE = ("max_prepared_transactions", "max_locks_per_transaction", "track_commit_timestamp")
+_OF_THE_START = ("shared_preload_libraries", "cron.database_name")  # no setting of a role can replace them
 _MISMATCHES = f"{IN_USE} SELECT name, stored, actual FROM versions WHERE stored IS DISTINCT FROM actual"
 #: Of two entries for one name the later one wins, as ALTER ROLE ALL won over the file at the source.
 _ADD_SETTINGS = """
@@ -57,6 +58,8 @@ class BackupChecks:
             for name, quoted, bare in _SETTING.findall(path.read_text(errors="replace")):
                 if name.lower().startswith("include"):
                     self.warnings.append(f"{path.name} includes {quoted or bare}: put those settings into the inventory")
+                elif name.lower() in _OF_THE_START and (quoted or bare):
+                    self.warnings.append(f"the source has {name} = {quoted or bare}: put that into the inventory")
                 elif changes_answers(name.lower()) and name.lower() not in _OF_THE_CONTROL_FILE:
                     self._settings[name.lower()] = bare or re.sub(r"'(')|\\(.)", lambda found: found[1] or found[2], quoted)
 

@@ -1,10 +1,14 @@
 """Each branch of a logical follower has a state that its source had, also while the source is being written to."""
 
+import subprocess
 from datetime import datetime
 
+import psycopg
 import pytest
 
 from tests.support.api_support import now
+from tests.support.backup_support import admin_shell
+from tests.support.compute_fixture import Database
 from tests.support.follow_support import repeating
 from tests.waiting import wait_until
 
@@ -49,12 +53,25 @@ def new_branch(project, **wish):
     return made["branch"], made["operations"][0].get("warning", "")
 
 
-def test_branches_and_a_forced_cutover_have_all_kinds_of_data_of_one_moment(sources, follow):
+def exported_state(shell, project, password):
+    stock = Database(shell.directory / "exported")
+    shell.run(f"neon-admin export {project.id}/main --directory {stock.pgdata} --owner {shell.directory.owner()}")
+    subprocess.run(["chown", "-R", stock.pgdata.parent.owner(), stock.pgdata], check=True)
+    stock.start(f"-p {stock.port} -k {stock.sockets}")
+    try:
+        with psycopg.connect(host="127.0.0.1", port=stock.port, user="exporter", password=password, dbname="shop") as session:
+            return session.execute(STATE).fetchall()
+    finally:
+        stock.kill()
+
+
+def test_branches_and_a_forced_cutover_have_all_kinds_of_data_of_one_moment(whole, sources, follow):
     source = sources.managed(SCHEMA)
     source.sql(EXTENSION)
     project = follow(source, method="logical")
     project.wait_first_time(source)
-    moments, seen = [], []
+    moments, seen, password = [], [], project.add_role("exporter", superuser=True)
+    assert project.notes() == ["first"]  # a state that has this role
     with repeating(source, WRITE, pause_s=0.05):
         for _ in range(3):
             ((committed,),) = source.sql("select count(*) from orders")
@@ -68,6 +85,9 @@ def test_branches_and_a_forced_cutover_have_all_kinds_of_data_of_one_moment(sour
             assert datetime.fromisoformat(branch["parent_timestamp"]) < datetime.fromisoformat(moment)
             orders = orders_in(project, branch["id"])
         assert orders_in(project, project.branch(parent_lsn=branch["parent_lsn"])) == orders
+        shell = admin_shell(whole, whole.base / "busy-exporter")
+        ((exported_orders, *others, _),) = exported_state(shell, project, password)
+        assert others == [exported_orders] * 4
         ((between,),) = project.sql("select pg_current_wal_flush_lsn()::text")
         wait_until(lambda: not new_branch(project)[1], "a later state")
         status, refusal = project.refused("POST", f"{project.path}/branches", {"branch": {"parent_lsn": between}})

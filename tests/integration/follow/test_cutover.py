@@ -50,6 +50,20 @@ def test_it_waits_for_a_clean_stop(shell, sources, follow):
     assert project.notes() == ["first", "last", "here"]
 
 
+def test_an_unlogged_table_of_the_last_moment_stops_it(sources, follow):
+    source = sources.primary()
+    project = follow(source)
+    assert project.refused("POST", f"{project.path}/cutover")[0] == 423
+    source.sql("create schema late; create unlogged table late.cart (id serial, gone int); create index on late.cart (id)")
+    source.sql("create unlogged sequence tickets; create unlogged table dropped (); drop table dropped")
+    source.stop()
+    with pytest.raises(AssertionError, match=r"sequences shop\.late\.cart, shop\.public\.tickets: make"):
+        project.cut_over()
+    project.api("PATCH", f"{project.path}/follow", {"accept": {"discard_unlogged": ["shop.late.cart", "*.tickets"]}})
+    project.cut_over()
+    assert project.sql("table late.cart") == []
+
+
 def test_after_a_crash_only_force_helps(shell, sources, follow):
     source = sources.primary()
     project = follow(source)

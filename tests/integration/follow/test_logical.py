@@ -259,6 +259,15 @@ def test_a_table_that_loses_its_key_is_unpublished_until_it_has_one(source, foll
     assert project.sql("""select code from "Odd name"."it's 100%" """) == [("a",)]
 
 
+def test_a_table_becomes_unlogged_as_the_manual_says(source, follow):
+    project = follow(source, method="logical")
+    with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
+        source.sql("alter table low set unlogged")
+    with project.copied_again():
+        source.sql(f"alter publication {project.status()['slot']} drop table low; alter table low set unlogged")
+    assert project.sql("select relpersistence from pg_class where relname = 'low'") == [("u",)]
+
+
 def test_maintenance_at_the_source_needs_no_fresh_copy(source, follow):
     source.sql("set role app; create table kept (id int primary key, n int); create index by_n on kept (n)")
     timeline = (project := follow(source, method="logical")).timeline()

@@ -160,7 +160,7 @@ def test_an_export_is_the_way_back(whole, shell, source, shop):
     source.sql("create table exported as select 1 as n")
     assert shop.notes()
     exported = Database(shell.directory / "exported")
-    shell.run(f"neon-admin export shop/main --directory {exported.pgdata}")
+    shell.run(f"neon-admin export shop/main --directory {exported.pgdata} --discard-unlogged shop.public.cache")
     exported.start(f"-p {exported.port} -k {exported.sockets} -h ''")
     try:
         psql = [exported.bin / "psql", "-XAt", "-h", exported.sockets, "-p", str(exported.port), "-U", "postgres"]

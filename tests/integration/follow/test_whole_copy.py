@@ -14,7 +14,7 @@ from neon_services.protocols.follow import SOURCE_GRANT
 from tests.support.backup_support import admin_shell
 from tests.support.compute_fixture import Database
 from tests.support.follow_support import PASSWORD, Follows, Refusal
-from tests.support.masking_support import KEEP_THE_REST, ask_storage, copy, rule
+from tests.support.masking_support import KEEP_THE_REST, CopyFailed, ask_storage, copy, left_out, rule
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -31,6 +31,8 @@ SETTINGS = {
     "array_nulls": "off",
     "pg_trgm.similarity_threshold": "0.1",
     "app.region": "eu",
+    "default_toast_compression": "lz4",
+    "shared_preload_libraries": "auto_explain",
 }
 DATA = """
 create schema v2; create table v2.prices (cents int primary key); create table public.prices (cents int primary key);
@@ -64,6 +66,7 @@ OF_SETTINGS = {
     "output": r"select '\x01'::bytea::text, (1 / 3::float8)::text",
     "nulls": "select null = null, ('{NULL}'::text[])[1]",
     "an extension's setting": "select 'word' % 'wonder'",
+    "compression": "show default_toast_compression",
     "an application's setting": "select current_setting('app.region')",
 }
 OF_DATA = {
@@ -76,6 +79,7 @@ OF_DATA = {
     "sequences": "select last_value >= 7000 and is_called from invoices",
     "materialized views": "select *, (select relispopulated from pg_class where relname = 'unpopulated') from stale",
 }
+OF_LIBRARIES = {"libraries": "select count(*) from pg_settings where name = 'auto_explain.log_analyze'"}
 OF_UNLOGGED = {"unlogged": "select array_agg(c::text order by id), (select last_value from tickets) from carts c"}
 UNLOGGED = "shop.public.carts, shop.public.tickets"
 #: As if the source's ICU had sorted by other rules: the index has the order of C, and claims that of German.
@@ -144,9 +148,9 @@ def on_stock(stock, queries, user="app"):
         stock.kill()
 
 
-def exported(shell, branch, queries):
-    stock = Database(shell.directory / "exported")
-    shell.run(f"neon-admin export {branch} --directory {stock.pgdata} --owner {shell.directory.owner()}")
+def exported(shell, branch, queries, options=""):
+    stock = Database(shell.directory / f"exported{len(options)}")
+    shell.run(f"neon-admin export {branch} --directory {stock.pgdata} --owner {shell.directory.owner()} {options}")
     return on_stock(stock, queries)
 
 
@@ -176,7 +180,14 @@ def test_an_import(whole, source):
     replica = project.api("POST", f"{project.path}/endpoints", {"endpoint": {"type": "read_only"}})["endpoint"]
     with psycopg.connect(project.conninfo("app", None, "shop", PASSWORD), host=replica["host"]) as session:
         assert session.execute(OF_SETTINGS["search_path"]).fetchall() == expected["search_path"]
-    assert exported(shell, "whole/main", OF_SETTINGS | OF_DATA) == expected
+    assert here(project, OF_LIBRARIES) == at_source(source, OF_LIBRARIES)
+    project.sql("insert into carts (item) values ('new')", role="root")
+    for form in (f"--directory {shell.directory / 'refused'} --owner {shell.directory.owner()}", "> refused.tar"):
+        assert UNLOGGED in shell.run(f"neon-admin export whole/main {form}", 1)
+    assert exported(shell, "whole/main", OF_SETTINGS | OF_DATA, "--discard-unlogged 'shop.*'") == expected
+    unlogged = here(project, OF_UNLOGGED)
+    project.work("suspend")
+    assert exported(shell, "whole/main", OF_UNLOGGED) == unlogged
     project.purge()
 
 
@@ -200,9 +211,12 @@ def test_a_tar_stream(whole, source, new_project):
 
 
 def test_a_masked_copy(source, follow):
-    """It leaves out what no rule can reach, and has nothing of a masked column."""
+    """It leaves out only what a rule names, and has nothing of a masked column."""
     project = follow(source, method="logical")
-    masked = copy(project, [rule("shop.public.orders.note", "'masked'"), KEEP_THE_REST])
+    rules = [rule("shop.public.orders.note", "'masked'"), KEEP_THE_REST]
+    with pytest.raises(CopyFailed, match=r"cannot have the rows of shop\.pg_catalog\.pg_largeobject, shop\.public\.us_lex:"):
+        copy(project, rules)
+    masked = copy(project, [*rules, *left_out("shop.pg_catalog.pg_largeobject", "shop.public.us_lex")])
     project.add_role("root", masked, superuser=True)
     kept = OF_SETTINGS | {"an index": OF_DATA["an index"]}
     assert here(project, kept, masked) == at_source(source, kept)
@@ -230,7 +244,20 @@ def test_physical_following(source, follow):
     project.cut_over()
     project.add_role("root", superuser=True)
     assert here(project, OF_SETTINGS | OF_DATA) == expected
+    assert here(project, OF_LIBRARIES) == {"libraries": [(1,)]}
     check_logins(project)
+
+
+def test_jobs_go_on_and_a_library_that_cannot_be_loaded_is_refused(sources, follow):
+    source = sources.primary(shared_preload_libraries="pg_cron, $libdir/passwordcheck.so", **{"cron.database_name": "postgres"})
+    source.sql("create extension pg_cron; select cron.schedule('0 0 1 1 *', 'select 1')", database="postgres")
+    with pytest.raises(Refusal, match=r"preloads passwordcheck, .*--drop-library"):
+        follow(source)
+    project = follow(source, accept={"drop_library": ["passwordcheck"]})
+    source.stop()
+    project.cut_over()
+    assert project.sql("select cron.schedule('0 0 2 1 *', 'select 2')", database="postgres") == [(2,)]
+    assert project.sql("show cron.database_name") == [("postgres",)]
 
 
 def test_roles_are_not_admitted_on_a_guess(source, follow):

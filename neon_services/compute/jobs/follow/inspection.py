@@ -13,6 +13,7 @@ from neon_services.compute.jobs.follow.subscriber.dumps import run
 from neon_services.compute.node.postgres_process import server_version
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
+from neon_services.protocols.extensions import SUPPORTED, preloaded
 from neon_services.protocols.follow import PLAIN_ROLE, Exclusions, Facts, Order, Survey
 from neon_services.source.checks import check_base_backup, describe
 from neon_services.source.sessions import Session, SourceError, column, connect, rows
@@ -23,6 +24,7 @@ _SLOTS = """
 SELECT count(*) FILTER (WHERE slot_name = %s), current_setting('max_replication_slots')::int - count(*)
 FROM pg_replication_slots
 """
+_EXTENSIONS = "SELECT extname FROM pg_extension ORDER BY 1"
 
 
 class Inspection(Follower):
@@ -62,15 +64,18 @@ class Inspection(Follower):
             exclusions = await scope.complete(session, self.order.exclusions)
             await self._check_extensions(session, exclusions, facts.pg_version)
             self._report.warnings += await publication.check_publisher(session, exclusions)
+            # A managed service preloads many libraries for itself, so only those of the copied extensions count.
+            excluded, extensions = await scope.read_scope(session, exclusions), await column(session, _EXTENSIONS)
+            needed = preloaded(name for name in extensions if name in SUPPORTED and not excluded.omits("EXTENSION", "-", name))
         async with connect(self.primary_login, "database"):  # managed services give the right by a role of their own
-            return replace(facts, exclusions=exclusions)
+            return replace(facts, exclusions=exclusions, libraries=[name for name in facts.libraries if name in needed])
 
     async def _check_extensions(self, session: Session, exclusions: Exclusions, major: int) -> None:
         if not (pg_config := self._installations / str(major) / "bin" / "pg_config").exists():
             return  # the control plane refuses a major that no host has
         installed = Path((await run("find the extensions", b"", pg_config, "--sharedir")).decode().strip(), "extension")
         excluded, missing = await scope.read_scope(session, exclusions), []
-        for name in await column(session, "SELECT extname FROM pg_extension ORDER BY 1"):
+        for name in await column(session, _EXTENSIONS):
             if not (excluded.omits("EXTENSION", "-", name) or (installed / f"{name}.control").exists()):
                 missing.append(name)
         if missing:

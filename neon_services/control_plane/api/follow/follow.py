@@ -20,6 +20,7 @@ from neon_services.control_plane.api.imports import (
     check_computes,
     check_source,
     free_owner_name,
+    libraries_to_preload,
 )
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body
 from neon_services.control_plane.api.postgres_settings import configure
@@ -187,6 +188,9 @@ class FollowWork:
         if facts.exclusions is None and wish.exclude != Exclusions():
             raise Refused(422, "a compute host runs an earlier release, which can exclude nothing: finish the upgrade first")
         await check_computes(services, state, facts.pg_version, facts.locales, facts.settings)
+        libraries = await libraries_to_preload(
+            services, state, facts.pg_version, facts.libraries, None if is_logical else wish.accept
+        )
         warnings = list(report.warnings)
         if not is_logical:  # unlogged tables are empty on any branch, so only a cutover would lose their rows
             survey = report.survey or Survey()
@@ -198,7 +202,7 @@ class FollowWork:
         def create(draft: State) -> None:
             now = time.time()
             project = Project(wish.name, tenant, facts.pg_version, now, now, choose_pageserver(draft))
-            branch = add_imported_project(draft, project, ids, timeline, facts.settings, report.survey)
+            branch = add_imported_project(draft, project, ids, timeline, facts.settings, report.survey, libraries)
             add_role(branch, owner := free_owner_name(facts.owners), services.seal)
             project.follow = Follow(
                 branch=ids[1],
@@ -276,6 +280,7 @@ class FollowWork:
                     sorted({*had.allow_login, *more.allow_login}),
                     sorted({*had.discard_unlogged, *more.discard_unlogged}),
                     had.rebuild_indexes or more.rebuild_indexes,
+                    had.drop_library,
                 )
 
         await self._services.change(project_id, f"change the source of {project_id}", update)
@@ -326,7 +331,7 @@ class FollowWork:
                     raise Refused(423, f"a fresh copy is being made, because {report.outdated}")
         except NodeError as error:
             obstacle = f"the follower does not answer: {error.reason}"
-        if lost := self._judge(project_id, project)[0]:
+        if lost := (await self._judge(project_id, project))[0]:
             if not wish.force:
                 raise Refused(422, lost)
             warnings.append(f"the cutover was forced, although {lost}")
@@ -351,7 +356,7 @@ class FollowWork:
                     warnings.append("the rows have yet to be compared with the source's: keep it writable until they are")
         except NodeError as error:
             warnings = [f"the follower does not answer: {error.reason}"]
-        lost, more = self._judge(project_id, project)
+        lost, more = await self._judge(project_id, project)
         if (refusal := refusal or lost) and not wish.force:
             raise Refused(422, refusal)
         warnings += more
@@ -366,10 +371,14 @@ class FollowWork:
             raise Refused(422, f"{refusal}. Remove the cause and check again, or force the cutover")
         return [refusal, *warnings] if refusal else warnings
 
-    def _judge(self, project_id: str, project: Project) -> tuple[str, list[str]]:
+    async def _judge(self, project_id: str, project: Project) -> tuple[str, list[str]]:
         """What a physical cutover would lose without the operator's consent, and the warnings."""
         follow = latest(self._services, project_id, _follow_of(project))
-        lost, warnings = judge_source(follow.logins, follow.survey, follow.consent or Consent())
+        survey = follow.survey or Survey()
+        if not follow.is_logical:  # the follower's last look at the source may be minutes old
+            stored = await self._services.timelines.unlogged(self._services.log.state, project, follow.timeline)
+            survey = Survey(sorted({*survey.unlogged, *stored}), survey.mismatches)
+        lost, warnings = judge_source(follow.logins, survey, follow.consent or Consent())
         return lost and f"{lost}. `neon-admin source {project.name}` takes these options", warnings
 
     async def _switch(

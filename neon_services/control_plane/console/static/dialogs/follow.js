@@ -53,6 +53,7 @@ export function followSource(context) {
     "div",
     field("Also allow to log in", input("logins"), "Roles that the source's pg_hba.conf does not admit, separated by commas."),
     field("Unlogged tables to discard", input("unlogged"), "Each as DATABASE.SCHEMA.TABLE."),
+    field("Preloaded libraries to drop", input("libraries"), "Those that the project need not load, separated by commas."),
     checkbox("rebuild", "Rebuild indexes if the collation versions differ"),
   );
   const replication = select("method", METHODS);
@@ -74,10 +75,15 @@ export function followSource(context) {
     exclusions,
   ];
   ask("Follow a database", fields, "Follow", async (/** @type {Values} */ values) => {
-    const { name, method, schemas, tables, extensions, provider, logins, unlogged, rebuild, ...source } = values;
+    const { name, method, schemas, tables, extensions, provider, logins, unlogged, libraries, rebuild, ...source } = values;
     const excluded = { schemas: names(schemas), tables: names(tables), extensions: names(extensions), of_provider: !provider };
     const exclude = method === "logical" ? excluded : {};
-    const accepted = { allow_login: names(logins), discard_unlogged: names(unlogged), rebuild_indexes: Boolean(rebuild) };
+    const accepted = {
+      allow_login: names(logins),
+      discard_unlogged: names(unlogged),
+      drop_library: names(libraries),
+      rebuild_indexes: Boolean(rebuild),
+    };
     const accept = method === "logical" ? {} : accepted;
     source.sslrootcert = source.sslrootcert.trim();
     const { project, warnings } = await change("POST", "/projects/follow", { name: name.trim(), method, source, exclude, accept });
