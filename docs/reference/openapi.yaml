@@ -4401,6 +4401,7 @@ components:
           default: []
         skip_conflicts: {description: Leave out the rows with conflicts. Otherwise one of them prevents the undo., type: boolean,
           default: false}
+        confirm: {description: Accept the doubts for which the undo was refused. They become notes., type: boolean, default: false}
         fire_triggers: {description: 'Do not disable triggers, which only a table''s owner can.', type: boolean, default: false}
         apply: {description: 'Change the branch, instead of returning SQL.', type: boolean, default: false}
         trial: {description: 'Apply it to a new branch that expires in a day, and skip conflicts there.', type: boolean, default: false}

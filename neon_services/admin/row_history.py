@@ -22,6 +22,7 @@ _UNDO_OPTIONS = (
     "columns",
     "except_columns",
     "skip_conflicts",
+    "confirm",
     "fire_triggers",
     "apply",
     "trial",
@@ -172,6 +173,7 @@ def add_commands(command: Callable[..., ArgumentParser]) -> None:
         )
     diff.add_argument("--base", metavar="BRANCH", help="to compare with (default: the parent; with --since, the branch itself)")
     undo.add_argument("--skip-conflicts", action="store_true", help="leave out the rows that have conflicts")
+    undo.add_argument("--confirm", action="store_true", help="accept the doubts for which the undo was refused")
     undo.add_argument("--fire-triggers", action="store_true", help="do not disable triggers during the undo")
     columns: dict[str, Any] = {"action": "append", "default": [], "metavar": "[TABLE.]COLUMN"}
     undo.add_argument("--column", dest="columns", **columns, help="undo only the updates of this column; may be repeated")

@@ -69,6 +69,7 @@ class Order(Struct):
     columns: list[str] = []
     except_columns: list[str] = []
     live: Live | None = None
+    confirm: bool = False  #: the user accepts the doubts about an undo
 
     def moment_at(self, lsn: int) -> Moment:
         """For a listed period, whose stretches continue each other: the timeline that has the record which begins there."""

@@ -66,6 +66,7 @@ class UndoBody(_RowsBody, kw_only=True):
     skip_conflicts: Annotated[bool, about("Leave out the rows with conflicts. Otherwise one of them prevents the undo.")] = (
         False
     )
+    confirm: Annotated[bool, about("Accept the doubts for which the undo was refused. They become notes.")] = False
     fire_triggers: Annotated[bool, about("Do not disable triggers, which only a table's owner can.")] = False
     apply: Annotated[bool, about("Change the branch, instead of returning SQL.")] = False
     trial: Annotated[bool, about("Apply it to a new branch that expires in a day, and skip conflicts there.")] = False
@@ -231,7 +232,7 @@ class RowHistoryHandlers:
                 raise Refused(422, f"a restore has already removed this transaction from branch {branch.name}")
         order.kind = "take_back" if not order.xid or body.columns or body.except_columns or body.apply or body.trial else "undo"
         order.skip_conflicts, order.fire_triggers = body.skip_conflicts or body.trial or body.in_batches, body.fire_triggers
-        order.columns, order.except_columns = body.columns, body.except_columns
+        order.columns, order.except_columns, order.confirm = body.columns, body.except_columns, body.confirm
         await self._complete(request, jobs, body, order)
         if not (body.apply or body.trial):
             return await jobs.start(order)

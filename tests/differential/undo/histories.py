@@ -8,6 +8,7 @@ Run as root: ``python -m tests.differential.undo.histories [--rounds 200] [--fir
 
 import argparse
 import random
+import re
 import subprocess
 import threading
 from collections import Counter, defaultdict
@@ -79,9 +80,6 @@ class Round:
 
     def _state(self, session=None):
         return _rows(session or self._ours, self._tables)
-
-    def _names(self):
-        return (f"{prefix}{one.name}" for one in self._tables for prefix in ("", "archive"))
 
     def _archived(self):
         return {(one.name, key) for one in self._tables for (key,) in self._ours.execute(f"select id from archive{one.name}")}
@@ -174,11 +172,11 @@ class Round:
         # The file lists its conflicts before it runs, so there the writes must not make new ones.
         with self._counting_hits(busy and (mode != "file" or self._kinds <= {"update", "erase"})) as hits:
             report = ask(self._project, "undo", **body)
-            if isinstance(report, str) and self._has_migrated and "--table" in report:  # it asks before it trusts a migration
-                assert self._state() == before
-                if any(" using " in line and line.startswith("alter table") for line in self.log):
-                    return 0, 0
-                report = ask(self._project, "undo", **body, tables=[*self._names()])
+            if isinstance(report, str) and "--confirm" in report:
+                assert self._state() == before and (self._has_migrated or "truncate" in self._kinds), report
+                if any(re.match("alter table .*( using | add copied )", line) for line in self.log):
+                    return 0, 0  # the old values cannot give the oracle's rows
+                report = ask(self._project, "undo", **body, confirm=True)
             assert not isinstance(report, str), report
             if mode == "file":
                 login = self._project.conninfo(database=self._database)

@@ -96,7 +96,7 @@ class Judge:
         is_trial = self.verdicts.total() % 2 == 0
         self.transactions += len(body["transaction_ids"])
         try:
-            report = ask(self._project, "undo", **body, trial=is_trial, skip_conflicts=True)
+            report = ask(self._project, "undo", **body, trial=is_trial, skip_conflicts=True, confirm=True)
             verdict = report if isinstance(report, str) else self._verdict(report, changed, is_trial)
         except (psycopg.Error, OSError) as error:
             verdict = f"the request or the SQL fails: {error}"

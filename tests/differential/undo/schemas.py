@@ -201,6 +201,14 @@ class Generator:
             "alter type pair rename to couple",
             "alter domain positive add check (value <> 3) not valid",
         ]
+        if table.kind != "keyless" and not table.has_stamp:
+            copying = f"alter table {name} add copied {kind}; update {name} set copied = {column}; alter table {name}"
+            takes_name = f"alter table {name} rename copied to {column}"
+            others += [
+                f"{copying} drop {column} cascade; {takes_name}",
+                f"{copying} rename {column} to former; {takes_name}",
+            ] * 2
+            others += [f"alter table {name} add copied int; update {name} set copied = id"] * 2
         if table.kind in ("plain", "keyless") and not any(one.parent == name for one in self.tables):
             stored = ", ".join(["id", "part", "parent", "hits", "stamp", *table.columns])
             replacing = (

@@ -100,7 +100,7 @@ def test_ddl_is_named_and_the_rows_of_dropped_and_truncated_tables_return(shop):
     listed = ask(shop, "transactions", tables=["orders"])["transactions"]
     assert [one["ddl"] for one in listed] == [True, True] and listed[0] == mistake
     assert [one["table"] for one in mistake["tables"] if one["replaced"]] == ["public.customers", "public.orders"]
-    report = undo(shop, mistake)
+    report = undo(shop, mistake, confirm=True)
     for text in ("orders was dropped", "customers was truncated", "altered is not undone", "views"):
         assert text in " ".join(report["notes"])
     assert report["tables"][0]["rows"][0]["before"] == {"a": "1", "b": "2"}
@@ -126,7 +126,7 @@ def test_values_in_newer_columns_and_exchanged_unique_values_are_conflicts(shop)
     shop.sql("update seats set note = 'later'")
     with pytest.raises(psycopg.Error, match="have changed since"):
         shop.sql(early["sql"])
-    late = undo(shop, mistake, skip_conflicts=True)
+    late = undo(shop, mistake, skip_conflicts=True, confirm=True)
     assert [one["reason"] for one in late["conflicts"]] == ["it has a value in a column that was added since (note)"]
     shop.sql(late["sql"])
     assert shop.sql("table seats order by id") == [(n, n, "later") for n in (1, 2, 3)]
@@ -147,7 +147,7 @@ def test_no_value_returns_with_another_meaning(new_project, column, value, chang
     mistake = commit(project, "delete from t")
     project.sql("alter type state add value 'harmless' before 'new'", "alter table t alter id type int using id + 1")
     assert "its column id was altered" in ask(project, "undo", transaction_id=mistake["id"])
-    early = ask(project, "undo", transaction_id=mistake["id"], tables=["t"])
+    early = ask(project, "undo", transaction_id=mistake["id"], confirm=True)
     project.sql(early["sql"].replace("\nCOMMIT;", "\nROLLBACK;"), change)
     with pytest.raises(psycopg.Error, match="have changed since"):
         project.sql(early["sql"])
@@ -179,7 +179,7 @@ _MOVES = {
     "other partition": (_PARTITIONED, _NEW_KEY, "update t set v = 'c' where id = 9", "bc"),
     "dropped partition": (_PARTITIONED, _NEW_KEY, "drop table one", "ab"),
     "key taken": (_KEYED, _ARCHIVE, "insert into t values (1, 'c')", "abc"),
-    "retyped": (_KEYED, _ARCHIVE, "alter table t alter id type bigint", "ab"),
+    "retyped": (_KEYED, _ARCHIVE, "alter table t alter id type numeric", "ab"),
     "altered": (_KEYED, f"{_ARCHIVE}; alter table t add n int", "select", "ab"),
     "hidden": (_KEYED, f"{_ARCHIVE}; revoke select on t from clerk", "select", "ab"),
 }
@@ -192,7 +192,7 @@ def test_half_of_a_move_is_never_undone(new_project, case):
     project.sql("create role clerk login; grant select on all tables in schema public to clerk")
     mistake = commit(project, statements)
     project.sql(later)
-    report = undo(project, mistake, skip_conflicts=True, role_name="clerk")
+    report = undo(project, mistake, skip_conflicts=True, confirm=True, role_name="clerk")
     project.sql(report["sql"] or "select")
     assert "".join(v for (v,) in project.sql("select v from t union all select v from archive order by 1")) == left
     assert report["conflicts"]
@@ -214,9 +214,9 @@ def test_partial_and_expression_indexes(shop):
 def test_the_rows_of_a_dropped_schema_return(shop):
     shop.sql(f'create schema "A"; set local search_path = "A"; {_PARTITIONED}; insert into t values (1)')
     shop.sql("""create type "A".mood as enum ('sad'); alter table "A".t add mood "A".mood default 'sad'""")
-    report = undo(shop, commit(shop, 'drop schema "A" cascade'))
+    report = undo(shop, commit(shop, 'drop schema "A" cascade'), confirm=True)
     shop.sql(report["sql"])
-    assert shop.sql('select mood from "A".one') == [("sad",)] and 'attach it to "A".t' in " ".join(report["notes"])
+    assert shop.sql('select mood from "A".one') == [("sad",)] and 'returns outside "A".t' in " ".join(report["notes"])
 
 
 def test_columns_that_two_branches_have_added_are_not_one(shop):

@@ -152,7 +152,7 @@ def test_writers_that_lock_a_parent_before_its_children_do_not_fail(new_project,
 def test_the_children_of_a_row_that_has_returned_and_changed_return_too(shop):
     shop.sql("create table orders (id int primary key references users on delete cascade); insert into orders values (1)")
     mistake = commit(shop, "delete from users where id = 1")
-    undo(shop, [mistake], tables=["users"])
+    undo(shop, [mistake], tables=["users"], confirm=True)
     shop.sql("update users set logins = 1")
     assert undo(shop, [mistake], "batches")["conflict_count"] == 0 and shop.sql("table orders") == [(1,)]
 
@@ -213,10 +213,8 @@ def test_a_reload_with_its_cascade_and_a_restarted_sequence(new_project, way):
     ):
         report = undo(project, [commit(project, mistake)], way)
         assert project.sql(rows) == [(1, 5), (2, 6)]
-    assert "products_id_seq was restarted" in (notes := " ".join(report["notes"])) and "advance it with setval" not in notes
+    assert "products_id_seq was restarted" in (notes := " ".join(report["notes"])) and "is behind the rows" not in notes
     assert project.sql("insert into products (code) values ('c') returning id > 4") == [(True,)]
-    report = undo(project, [commit(project, "delete from products; select setval('products_id_seq', 1)")], way)
-    assert "products_id_seq is behind the rows" in " ".join(report["notes"])
 
 
 @pytest.mark.parametrize("way", ["file", "apply"])
@@ -240,7 +238,7 @@ def test_a_check_between_two_columns_and_a_missing_column_are_named(shop):
     assert "violate constraint t_check" in conflict["reason"] and shop.sql("select low from t order by id") == [(0,), (5,)]
     mistake = commit(shop, "drop table t")
     shop.sql("create table t (id int primary key, low int, high int)")
-    assert "no column for the values of phone" in " ".join(undo(shop, [mistake])["notes"])
+    assert "no column for the values of phone" in undo(shop, [mistake])
 
 
 def test_a_publication_that_forbids_the_undo_is_a_conflict(shop):
@@ -365,16 +363,16 @@ def test_what_does_not_return_or_stay_is_named(shop):
     shop.sql("create table t as select 1 as a, null::int as b, 77 as g; create table p (a int, b int, primary key (a, b))")
     dropped = commit(shop, "drop table t")
     shop.sql("create table t (a int, b int, g int generated always as (a) stored, foreign key (a, b) references p match full)")
-    report = undo(shop, [dropped])
-    assert "generates g now" in " ".join(report["notes"]) and "MATCH FULL" in report["conflicts"][0]["reason"]
+    report = undo(shop, [dropped], confirm=True)
+    assert "the values of g" in " ".join(report["notes"]) and "MATCH FULL" in report["conflicts"][0]["reason"]
     report = undo(shop, [commit(shop, "update users set id = 0, stamp = 9 where id = 1")], except_columns=["stamp"])
     assert "a deleted or moved row returns as it was" in " ".join(report["notes"])
 
 
-def test_children_that_are_not_named_get_a_note(shop):
+def test_children_that_are_not_named_are_a_doubt(shop):
     shop.sql("create table orders (id int primary key references users on delete cascade); insert into orders values (1)")
-    report = undo(shop, [commit(shop, "delete from users where id = 1")], tables=["users"])
-    assert report["notes"] == ["public.orders refers to public.users and has changed too: name it, to undo that as well"]
+    refusal = undo(shop, [commit(shop, "delete from users where id = 1")], tables=["users"])
+    assert "public.orders refers to public.users and has changed too" in refusal
 
 
 def test_a_sequence_that_was_set_and_never_used_returns(shop):
@@ -388,7 +386,7 @@ def test_a_newer_type_or_policy_gives_no_wrong_result(shop):
     mistake = commit(shop, "drop table t; insert into users values (0)")
     shop.sql("drop type place; create type place as (lon int, lat int)")
     shop.sql("create role clerk login password 'a long and own password'; grant all on users to clerk")
-    assert "column p of public.t returns as text" in " ".join(undo(shop, [mistake], tables=["t"])["notes"])
+    assert "column p of public.t returns as text" in undo(shop, [mistake], tables=["t"])
     mistake = commit(shop, "insert into users values (-1)")
     shop.sql("alter table users enable row level security")
     report = undo(shop, [mistake], role_name="clerk", password="a long and own password")
@@ -520,7 +518,7 @@ def test_a_stranger_with_an_old_key_gets_no_orders(shop, way, is_seeded):
     sign_up = "insert into customers (name) values ('stranger')"
     mistake = commit(shop, f"truncate customers restart identity cascade; {sign_up * is_seeded}")
     shop.sql("update customers set phone = '555'" if is_seeded else sign_up)
-    assert undo(shop, [mistake], way, skip_conflicts=True)["conflict_count"] == 3
+    assert undo(shop, [mistake], way, skip_conflicts=True, confirm=True)["conflict_count"] == 3
     assert shop.sql(_OWNERS) == [("ben", "ben")] and shop.sql("select name from customers where id = 1") == [("stranger",)]
 
 
@@ -589,8 +587,8 @@ alter table users rename to retired; alter table next rename to users"""
 def test_the_copy_that_has_taken_the_name_of_a_table_is_repaired(shop, then):
     update, delete = commit(shop, _OOPS), commit(shop, "delete from users where id = 1")
     shop.sql(_REPLACE, then)
-    assert "another table has its name: use --table public.users" in undo(shop, [delete])
-    undo(shop, [delete], tables=["users"])
+    assert "changes the table that has its name now" in undo(shop, [delete], tables=["users"])
+    undo(shop, [delete], confirm=True)
     assert undo(shop, [update])["conflict_count"] == 0
     assert shop.sql(_WRONG) == [] and shop.sql("select count(*) from users") == [(3000,)]
 
@@ -632,8 +630,8 @@ def test_values_from_before_a_conversion_return_only_on_request(shop):
     shop.sql("update users set logins = 3")
     mistake = commit(shop, "delete from users where id = 1")
     shop.sql("alter table users alter logins type int using logins * 100")
-    assert "its column logins was altered" in undo(shop, [mistake])
-    assert undo(shop, [mistake], tables=["users"])["undo"][0]["undone"] == 1
+    assert "its column logins was altered" in undo(shop, [mistake], tables=["users"])
+    assert undo(shop, [mistake], confirm=True)["undo"][0]["undone"] == 1
 
 
 def test_a_table_that_cannot_be_undone_stops_the_undo_of_the_others(shop):

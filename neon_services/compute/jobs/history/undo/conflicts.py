@@ -111,7 +111,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         }
         clashes = ", ".join(f"CASE WHEN {test} THEN {literal(name)} END" for name, test in is_changed.items())
         is_back = all_of(f"(NOT {target.restores(one)} OR {is_still(one, 'o')})" for one in compared)
-        newer = [one for one in target.attributes if one not in target.fields.values() and not one.generated]
+        newer = target.newer
         has_newer = any_of(f"pg_catalog.num_nonnulls(t.p{one.number}) > 0" for one in newer)
         in_newer = f"it has a value in a column that was added since ({', '.join(one.name for one in newer)})"
         is_identity = target.touches([one for one in target.attributes if one.is_identity]) or "false"

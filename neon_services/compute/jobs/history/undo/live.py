@@ -126,9 +126,6 @@ class Live:
             self._progress(f"pairing the rows of {target.table.label}")
             await self._run("\n".join([*storing(target, ""), f"TRUNCATE {target.images}"]))
         await count_changes(plan, ask)
-        if plan.targets and plan.gaps and not order.skip_conflicts:
-            advice = "To undo only the other tables, name them with --table, or use --skip-conflicts"
-            raise Objection(f"nothing was undone: {plan.gaps[0]}. {advice}")
         await self._run(f"CREATE TEMP TABLE {PLAN}; CREATE TEMP TABLE undo_skipped (LIKE undo_plan); COMMIT")
         await self._run(f"SELECT set_config('search_path', {SEARCH_PATH}, false); SET client_encoding = {self._encoding}")
         outcome = Outcome(plan)

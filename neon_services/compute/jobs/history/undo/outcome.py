@@ -10,7 +10,7 @@ from neon_services.compute.jobs.history.undo.changes import counting
 from neon_services.compute.jobs.history.undo.conflicts import CHANGED
 from neon_services.compute.jobs.history.undo.plan import Plan
 from neon_services.compute.jobs.history.undo.record import Record
-from neon_services.compute.jobs.history.undo.sequences import OF_COLUMN, is_behind
+from neon_services.compute.jobs.history.undo.sequences import OF_COLUMN, is_behind, may_advance
 from neon_services.compute.jobs.history.undo.target import Target
 from neon_services.compute.jobs.history.undo.text import literal
 from neon_services.protocols.row_history import Conflict, Report, RowChange, UndoneTable
@@ -41,13 +41,19 @@ async def count_changes(plan: Plan, ask: Ask) -> None:
         for (why,) in await ask(Record(target, plan.order).objection):
             raise Objection(why or "")
     plan.notes += plan.sequences.notes()
+    for name in plan.sequences.restarted:
+        if not await ask(f"SELECT WHERE {may_advance(name)}"):
+            plan.doubts.append(f"this role may not advance sequence {name}, which will give the old keys again")
     for target in (one for one in plan.targets if one.counts.deleted and not one.is_dropped):
         tables = f"ARRAY[{', '.join(map(literal, (target.table.label, *target.table.ancestors)))}]"
         for one in (one for one in target.fields.values() if one.has_default and not one.constant and one.base in _INTEGERS):
             last = f"(SELECT max({target.value('u.o', one)}) FROM {target.changes} u WHERE had)"
             for (label,) in await ask(OF_COLUMN.format(tables=tables, name=literal(one.name))):
-                if label and label not in plan.sequences.restarted and await ask(f"SELECT {is_behind(label, last)}"):
-                    plan.notes.append(f"sequence {label} is behind the rows that return: advance it with setval")
+                if label and label not in plan.sequences.restarted:
+                    for (key,) in await ask(f"SELECT {last} {is_behind(label, last)}"):
+                        advice = f"to avoid that, first run SELECT setval({literal(label)}, {key})"
+                        plan.doubts.append(f"sequence {label} is behind the rows that return, and will repeat keys ({advice})")
+    plan.require_confirmation()
 
 
 def summary(plan: str, limit: int) -> str:

@@ -1,12 +1,11 @@
-"""Decides which tables an undo has, and notes what it leaves out."""
-
-from collections.abc import Iterator
+"""Decides which tables an undo has, and what it must tell or ask the user."""
 
 from msgspec.structs import replace
 
 from neon_services.compute.jobs.history.difference import Difference
 from neon_services.compute.jobs.history.past import Objection, Past, Table, quoted
-from neon_services.compute.jobs.history.undo.catalog import NAMING_TYPES, Attribute, Rules, Unique, attributes_of, rules_of
+from neon_services.compute.jobs.history.undo import doubts
+from neon_services.compute.jobs.history.undo.catalog import Attribute, Rules, Unique, attributes_of, rules_of
 from neon_services.compute.jobs.history.undo.migrations import is_widened, key_of, maybe_converted, successor_of
 from neon_services.compute.jobs.history.undo.sequences import Sequences
 from neon_services.compute.jobs.history.undo.step import switches_of
@@ -17,6 +16,7 @@ from neon_services.protocols.row_history import Order
 
 _COLUMNS_MAX = 1598  # an image has two more, and a table at most 1,600
 _COMPOSED_COLUMNS_MAX = 400  # the query that composes several runs has four values for each, and at most 1,664
+_DOUBTS_SHOWN = 10
 _CREATED, _OTHER_COLUMNS = _INTENDED = "the transaction has created it", "it has none of the named columns"
 _HAS_ROW_SECURITY = """FROM pg_class c, pg_roles r WHERE c.oid = %s::oid AND rolname = %s AND relrowsecurity
 AND NOT rolsuper AND NOT rolbypassrls AND (relforcerowsecurity OR NOT pg_has_role(r.oid, relowner, 'USAGE'))"""
@@ -71,19 +71,6 @@ async def _key(difference: Difference, fields: Fields, rules: Rules) -> Unique |
     return key
 
 
-def _losses(one: Attribute, *, is_live: bool) -> Iterator[str]:
-    """What may keep its values from returning exactly."""
-    is_text = not (is_live and one.has_binary_form)
-    if "xml" in one.parts and one.base not in ("xml", "xml[]"):
-        yield "has XML inside another type, which loses its declaration"
-    if "tsquery" in one.parts and one.base != "tsquery" and is_text:
-        yield "has a tsquery inside another type, which can lose brackets"
-    if is_text and not one.carrier.startswith("oid") and not set(one.parts).isdisjoint(NAMING_TYPES):
-        yield "has names of objects inside another type, which the search path resolves again"
-    if not one.has_binary_form and one.parts and set(one.parts).isdisjoint(("aclitem", "int2vector", "oidvector")):
-        yield "has a type without a binary form, so it returns as its text, which can round"
-
-
 class Plan:
     def __init__(self, present: Past, order: Order) -> None:
         self.present, self.order = present, order
@@ -92,6 +79,7 @@ class Plan:
         self.lost_from = ""  #: a table whose deleted rows do not return
         self.left_out: set[int | str] = set()  #: the OIDs and labels of tables that one of the runs cannot undo
         self.gaps: list[str] = []  #: the notes on those, unless it is right that they stay as they are
+        self.doubts: list[str] = []  #: the reasons for which the result may be wrong
         self.sequences = Sequences()
         self._unknown_columns = {*order.columns, *order.except_columns}
 
@@ -111,7 +99,9 @@ class Plan:
         if now is not None and await exists(self.present.admin, _HAS_ROW_SECURITY, str(now.oid), self.order.role):
             fix = f"ALTER ROLE {quoted(self.order.role)} BYPASSRLS"
             raise LeftOut(f"it has row security now: first run {fix}, or name a role that this does not apply to")
-        attributes = await attributes_of(self.present, now) if now else await self._bare(difference.before.past, old)
+        attributes, bare = (
+            (await attributes_of(self.present, now), []) if now else await self._bare(difference.before.past, old)
+        )
         fields = _fields(then, same if new else None, now or old, attributes)
         types = {}
         if now is not None:
@@ -129,57 +119,40 @@ class Plan:
         rules = await rules_of(self.present, now, self.order.role) if now else Rules()
         key = await _key(difference, fields, rules)
         target = Target(len(self.targets) + 1, now or old, attributes, fields, rules, key, [], types=types, is_dropped=not now)
-        target.first_oid, target.is_successor = old.oid, bool(successor)
+        target.first_oid, target.doubts = old.oid, bare
         self._choose_columns(target)
-        if lost := [one.name for one in then.columns if one.name not in fields]:
-            self.notes.append(f"{target.table.label} has no column for the values of {', '.join(lost)}, so those do not return")
-        plain = {one.name for one in then.columns if not one.is_generated}
-        if computed := [one.name for name, one in fields.items() if one.generated and name in plain]:
-            self.notes.append(f"{target.table.label} generates {', '.join(computed)} now, so the old values do not return")
+        plain = [one.name for one in then.columns if not one.is_generated]
+        target.lost = [name for name in plain if name not in fields or fields[name].generated]
+        target.filled = await doubts.filled_columns(target, self.present)
         if now is not None and then.ancestors and not now.ancestors:
             self.notes.append(f"{now.label} has been detached since, so its rows do not show in {then.ancestors[0]}")
         if new is not None and now is not None:
-            await self._note_migration(target, difference, same)
+            target.converted = await maybe_converted(difference, target, self.present)
+        if successor:
+            fate = f"has been renamed to {same.label}" if same else "has been dropped"
+            other = f" (--table {same.label} chooses the renamed one)" if same else ""
+            target.succession = f"{successor.label} {fate} since, and the undo changes the table that has its name now{other}"
+            self.notes.append(target.succession)
         target = await self._enter(target)
         target.runs += 1
+        target.has_updates |= difference.most_updated > 0
+        target.has_deletions |= difference.most_deleted > 0
         target.unpaired_updates += difference.most_rekeyed if key else difference.most_updated
         return target, fields
 
-    async def _note_migration(self, target: Target, difference: Difference, same: Table | None) -> None:
-        label = target.table.label
-        if target.is_successor:
-            fate = f"has been renamed to {same.label}" if same else "has been dropped"
-            self.notes.append(
-                text := f"{label} {fate} since, and another table has its name: the undo changes that other table"
-            )
-            other = f", or --table {same.label} for the renamed one" if same else ""
-            target.doubt = f"{text.partition(':')[0]}: use --table {label} if that is its copy{other}"
-        target.converted = await maybe_converted(difference, target, self.present)
-
-    def _doubt(self, target: Target) -> str:
-        """Why the undo of this table may be wrong, although no row conflicts."""
-        label, counts = target.table.label, target.counts
-        if names := [one.name for one in target.converted if counts.deleted or one in (*target.updated, *target.key_fields)]:
-            return (
-                f"{label} has been rewritten since, and its column {names[0]} was altered: if that has converted no values,"
-                f" as ALTER COLUMN ... USING can, confirm it with --table {label}"
-            )
-        # An updated row is undone only if the successor has it, with the mistaken value.
-        return target.doubt if counts.deleted or counts.inserted else ""
-
-    async def _bare(self, past: Past, table: Table) -> list[Attribute]:
-        """The columns with which a dropped table returns. Their types and collations may have been dropped with it."""
-        found, admin = [], self.present.admin
+    async def _bare(self, past: Past, table: Table) -> tuple[list[Attribute], list[str]]:
+        """The columns with which a dropped table returns, and the doubts. Their types may have been dropped with it."""
+        found, reasons, admin = [], await doubts.of_bare_table(table, past), self.present.admin
         for one, own in zip(await attributes_of(past, table), table.columns, strict=True):
             alone = replace(table, columns=(own,))
             why = altered(await user_types(past, alone), await user_types(self.present, alone))
             if not await exists(admin, "WHERE to_regtype(%s)::oid = %s::oid", one.type, str(own.type_oid)):
                 why = f"type {one.type} is gone, or is another one now"
             if why:
-                self.notes.append(f"column {one.name} of {table.label} returns as text, because {why}")
+                reasons.append(f"column {one.name} of {table.label} returns as text, because {why}")
                 one = replace(one, type="text", base="text", modifier=-1, parts=(), has_binary_form=False)
             found.append(replace(one, generated=None, is_identity=False, collation=""))
-        return found
+        return found, reasons
 
     def _choose_columns(self, target: Target) -> None:
         """Raises LeftOut."""
@@ -216,8 +189,6 @@ class Plan:
         if target.is_dropped:
             admin = self.present.admin
             self.notes.append(f"{label} returns with its rows only: no keys, defaults, collations, indexes, policies or grants")
-            self.notes += (f"{label} was a partition: attach it to {parent}" for parent in target.table.ancestors[:1])
-            self.notes += (f"{label} inherited from {parent}: let it inherit again" for parent in target.table.parents[:1])
             target.lacks_schema = not await exists(admin, "FROM pg_namespace WHERE nspname = %s", target.table.schema)
         else:
             (target.pages,) = await column(self.present.admin, "SELECT pg_relation_size(%s::oid) / 8192", str(target.table.oid))
@@ -245,7 +216,12 @@ class Plan:
         """After the changes are counted. Raises Objection."""
         halves = [one for one in self.targets if self.left_out & {one.table.oid, one.table.label}]
         self.lost_from = next((one.table.label for one in halves if one.counts.deleted), self.lost_from)
+        for target in (one for one in self.targets if one not in halves):
+            may_reuse = target.has_deletions and any(one.has_default for one in target.key_fields)
+            target.has_reused_keys = may_reuse and bool(self.sequences.restarted)
+            self.doubts += doubts.of_changes(target, is_live=bool(self.order.live))
         self.targets = [one for one in self.targets if one.counts.total and one not in halves]
+        self.doubts += self.gaps if self.targets else ()
         if self.order.except_columns and any(one.counts.deleted or one.lost_keys for one in self.targets):
             self.notes.append("the excepted columns stay only in updated rows: a deleted or moved row returns as it was")
         if self.order.columns:
@@ -254,14 +230,16 @@ class Plan:
             label = target.table.label
             if target.table.is_chunk and switches_of(target, fire_triggers=self.order.fire_triggers):
                 raise Objection(f"TimescaleDB cannot disable the triggers of {target.table.parents[0]}: use --fire-triggers")
-            if (doubt := self._doubt(target)) and not self.order.tables:
-                raise Objection(doubt)
-            if target.has_reused_keys and target.counts.updated:
-                self.notes.append(
-                    f"{label} has got new rows with old keys, which count as updated: newer rows that refer to them will refer"
-                    " to the old rows"
-                )
-            if target.counts.deleted and len(target.attributes) > len(target.fields):
+            if target.counts.deleted and target.newer:
                 self.notes.append(f"{label} has newer columns, in which a row that returns gets the default")
-            for one in target.fields.values() if target.counts.deleted else target.updated:
-                self.notes += (f"column {one.name} of {label} {loss}" for loss in _losses(one, is_live=bool(self.order.live)))
+
+    def require_confirmation(self) -> None:
+        """Raises Objection if the undo has doubts that the user has not confirmed."""
+        reasons = list(dict.fromkeys(self.doubts))
+        if reasons and not self.order.confirm:
+            more = [f"and {len(reasons) - _DOUBTS_SHOWN} more, which --try --confirm lists"] * (len(reasons) > _DOUBTS_SHOWN)
+            raise Objection(
+                f"nothing was undone, because the result may be wrong: {'; '.join(reasons[:_DOUBTS_SHOWN] + more)}."
+                " To accept that, add --confirm (confirm in the API)"
+            )
+        self.notes += reasons

@@ -68,10 +68,14 @@ class Record:
         label, has_deleted = self._target.table.label, self._target.counts.deleted > 0
         text = literal(f"an earlier undo of {label} has taken back some of these transactions: name only the others, or repeat")
         advice = " that undo as it was. To apply them a second time, first run SELECT lo_unlink("
+        is_clash = f"{has_deleted} AND count > 0 AND deleted <> '{self._deleted}'"
+        if self._target.is_dropped:  # a second run would create the table again, and leave it empty
+            text = literal(f"an earlier undo has restored {label}, and it has been renamed or dropped since.")
+            advice, is_clash = " Name only other tables, or to restore it again, first run SELECT lo_unlink(", "true"
         return (
             f"SELECT {text}::text || '{advice}'::text || oid::text || ')'::text FROM {self._records}"
             f" WHERE done::text <> '{{}}' AND CASE WHEN {self._is_same}"
-            f" THEN {has_deleted} AND count > 0 AND deleted <> '{self._deleted}'"
+            f" THEN {is_clash}"
             f" ELSE commits OPERATOR(pg_catalog.&&) '{self._commits}'::int8multirange END LIMIT 1"
         )
 

@@ -105,7 +105,7 @@ class Script:
         await plan.present.read(f"SELECT {', '.join(settings)}, set_config('search_path', {SEARCH_PATH}, false)")
         await plan.present.read("RESET timezone")  # a check may depend on it, and the file runs with the role's
         if (encoding := plan.present.admin.info.parameter_status("server_encoding") or "").startswith("EUC"):
-            plan.notes.append(f"some characters of {encoding} return from this UTF-8 file as equivalent ones: use --apply")
+            plan.doubts.append(f"some characters of {encoding} change in a UTF-8 file (to avoid that, use --apply)")
         await count_changes(plan, self._ask)
         outcome, step = Outcome(plan), None
         if plan.targets:

@@ -15,7 +15,7 @@ FROM pg_class c WHERE relkind = 'S' AND relpersistence = 'p'
 #: The number before the next one, also if the sequence has given none since it was set.
 _REACHED = """(SELECT last_value, is_called FROM {label}) s JOIN pg_sequence ON seqrelid = {name}::regclass,
   CAST(last_value::numeric - seqincrement * (NOT is_called)::int AS numeric) reached"""
-_ADVANCE = """IF has_sequence_privilege({name}, 'UPDATE') AND has_sequence_privilege({name}, 'SELECT') THEN
+_ADVANCE = """IF {may_advance} THEN
   PERFORM pg_catalog.setval(seqrelid, {last}) {is_behind};
 ELSE RAISE WARNING 'this role may not advance sequence %', {name};
 END IF;"""
@@ -33,6 +33,11 @@ WHERE has_sequence_privilege(s.seqrelid, 'SELECT') AND has_schema_privilege(reln
 
 def _reached(label: str) -> str:
     return _REACHED.format(label=label, name=literal(label))
+
+
+def may_advance(label: str) -> str:
+    """A condition on the session's role."""
+    return " AND ".join(f"has_sequence_privilege({literal(label)}, '{right}')" for right in ("UPDATE", "SELECT"))
 
 
 def is_behind(label: str, last: str) -> str:
@@ -65,7 +70,9 @@ class Sequences:
     def sql(self) -> str:
         """Empty if there is nothing to do."""
         parts = [
-            _ADVANCE.format(name=literal(label), last=last, is_behind=is_behind(label, str(last)))
+            _ADVANCE.format(
+                name=literal(label), last=last, may_advance=may_advance(label), is_behind=is_behind(label, str(last))
+            )
             for label, last in self.restarted.items()
         ]
         return block("\n".join(["BEGIN", *parts, "END"])) if parts else ""

@@ -63,8 +63,12 @@ class Target:
     counts: UndoneTable = field(default_factory=lambda: UndoneTable(""))
     pages: int = 0
     first_oid: int = 0  #: of the table before the mistake
-    is_successor: bool = False  #: it is another table, which has taken that one's name since
-    doubt: str = ""  #: then, what the user has to decide
+    has_updates: bool = False  #: the mistake may have updated rows, also in columns that are not fields
+    has_deletions: bool = False  #: the mistake may have deleted rows, also those whose keys it has used again
+    doubts: list[str] = field(default_factory=list)  #: those that hold whatever the changes are
+    succession: str = ""  #: the doubt if this is another table, which has taken that one's name since
+    lost: list[str] = field(default_factory=list)  #: the columns of that time that no column stores now
+    filled: list[Attribute] = field(default_factory=list)  #: the newer columns that a migration may have filled
     converted: list[Attribute] = field(default_factory=list)  #: the fields whose values a migration may have converted
 
     @property
@@ -96,6 +100,11 @@ class Target:
     @property
     def key_fields(self) -> list[Attribute]:
         return [one for number in (self.key.key if self.key else ()) for one in self.attributes if one.number == number]
+
+    @property
+    def newer(self) -> list[Attribute]:
+        """The stored columns that the table has got since the mistake."""
+        return [one for one in self.attributes if one not in self.fields.values() and not one.generated]
 
     @property
     def first_key(self) -> list[str]:

@@ -13,13 +13,13 @@ from neon_services.compute.jobs.history.undo.target import Target
 
 
 def _omitted_children(targets: list[Target], past: Past, pages: Pages, names: list[str]) -> Iterator[str]:
-    """Notes on the tables that are not named, although a foreign key's action may have changed them."""
+    """Doubts about the tables that are not named, although a foreign key's action may have changed them."""
     for target in targets:
         for key in (key for key in target.rules.foreign_keys if target.at(key.parent)):
             children = [one for one in past.tables if one.is_among([key.child.label]) and not one.is_among(names)]
             is_written = any(pages.deleted[one.file] or pages.updated[one.file] for one in children)
             if is_written and (key.acts_on_update or key.acts_on_delete):
-                yield f"{key.child.label} refers to {key.parent.label} and has changed too: name it, to undo that as well"
+                yield f"{key.child.label} refers to {key.parent.label} and has changed too (name it, to undo that as well)"
 
 
 async def add_run(
@@ -42,7 +42,10 @@ async def add_run(
                 plan.leave_out(difference.table, str(why))
             if difference.result.deleted or (difference.gap and difference.most_deleted):
                 plan.lost_from = difference.table.label
-    plan.notes += _omitted_children([target for _, target, _ in chosen], sides[1], pages, names)
+    plan.doubts += _omitted_children([target for _, target, _ in chosen], sides[1], pages, names)
+    objects = next(one.file for one in sides[1].tables if one.label == "pg_catalog.pg_largeobject")
+    if chosen and (pages.deleted[objects] or pages.updated[objects]):
+        plan.doubts.append("the mistake has changed or removed large objects, which do not return")
     for past in sides:
         await past.read(PREPARING)
     for difference, target, fields in chosen:
@@ -51,6 +54,4 @@ async def add_run(
             plan.take_whole_rows(target, difference.lost_keys)
     if not plan.order.columns:
         await plan.sequences.add(*sides, plan.present, plan.order.tables)
-    for difference, target, _ in chosen if plan.sequences.restarted else ():
-        target.has_reused_keys |= difference.most_deleted > 0 and any(one.has_default for one in target.key_fields)
     return differences

@@ -66,6 +66,7 @@ export function undoView(connection, subject) {
       columns: listOf(values.columns),
       except_columns: listOf(values.except),
       skip_conflicts: Boolean(values.skip),
+      confirm: Boolean(values.confirm),
       fire_triggers: Boolean(values.fire),
       ...(way && { ...way, in_batches: Boolean(values.batches), password: await connection.password() }),
     };
@@ -88,6 +89,7 @@ export function undoView(connection, subject) {
       field("Except these columns", input("except", { placeholder: "None" }), "Such as a time that a trigger sets."),
     ),
     checkbox("skip", "Leave out the rows that have conflicts"),
+    checkbox("confirm", "Confirm the doubts for which the undo was refused"),
     checkbox("fire", "Let triggers fire during the undo"),
     checkbox("batches", "Apply in batches, so that writers wait less than a second. This leaves conflicts out"),
   ];
