@@ -1,6 +1,6 @@
 /*
  * logged_secrets.c
- *		The passwords in failed statements stay out of the log.
+ *		The passwords in failed statements and in pg_cron's jobs stay out of the log.
  *
  * Every developer of a project reads its log.  Only here are the message, the
  * statement and the context of an entry together, so only here can one tell that
@@ -8,41 +8,99 @@
  */
 #include "privileges/privileges.h"
 
+#include <ctype.h>
+
 #include "tcop/tcopprot.h"
 
-static const char *const words[] = {"password", "identified by", "postgres://", "postgresql://"};
+#define SPACES " \t\n\r\f\v"
+
+static const char *const words[] = {
+	"password", "identified by", "postgres://", "postgresql://", "dblink", "scram_client_key", "oauth_client_secret"
+};
+static const char *const verbs[] = {"create", "alter"};
+static const char *const objects[] = {"role", "user", "group", "subscription", "server"};
 
 static emit_log_hook_type previous_emit_log = NULL;
+
+static const char *
+earlier(const char *one, const char *other)
+{
+	return one == NULL || (other != NULL && other < one) ? other : one;
+}
+
+/* The start of the next word if the text begins with one of these keywords, or else NULL. */
+static const char *
+skip_keyword(const char *text, const char *const *keywords, size_t count)
+{
+	for (size_t i = 0; i < count; i++)
+	{
+		size_t		length = strlen(keywords[i]);
+
+		if (pg_strncasecmp(text, keywords[i], length) == 0 && isspace((unsigned char) text[length]))
+			return text + length + strspn(text + length, SPACES);
+	}
+	return NULL;
+}
+
+/*
+ * The end of the object's name in the first statement on a role, a user mapping, a subscription or a server, or NULL.
+ * The rest of such a statement may have a password under a misspelt keyword.  The text need not parse.
+ */
+const char *
+neon_find_credentials(const char *text)
+{
+	for (const char *at = text; *at != '\0'; at++)
+	{
+		const char *object = skip_keyword(at, verbs, lengthof(verbs));
+		const char *name = object == NULL ? NULL : skip_keyword(object, objects, lengthof(objects));
+
+		if (name != NULL)
+			return name + strcspn(name, SPACES "'$");
+	}
+	return NULL;
+}
 
 /* The first place after which the text may have a password. */
 static const char *
 find_word(const char *text)
 {
-	const char *first = NULL;
+	const char *first;
 
-	for (size_t i = 0; text != NULL && i < lengthof(words); i++)
-	{
-		const char *found = strcasestr(text, words[i]);
-
-		if (found != NULL && (first == NULL || found < first))
-			first = found;
-	}
+	if (text == NULL)
+		return NULL;
+	first = neon_find_credentials(text);
+	for (size_t i = 0; i < lengthof(words); i++)
+		first = earlier(first, strcasestr(text, words[i]));
 	return first;
+}
+
+/* pg_cron's launcher logs each command that it starts.  Any literal may be a secret, such as the argument of a function. */
+static void
+shorten_job_message(ErrorData *entry)
+{
+	const char *end = earlier(find_word(entry->message), strpbrk(entry->message, "'$"));
+
+	if (end != NULL)
+		entry->message = psprintf("%.*s [the rest may contain a password]", (int) (end - entry->message), entry->message);
 }
 
 static void
 log_without_password(ErrorData *entry)
 {
-	const char *word = find_word(debug_query_string);
+	const char *word;
 	const char *detail;
 	char	   *shown;
 
 	if (previous_emit_log)
 		previous_emit_log(entry);
+	if (entry->message_id != NULL && strncmp(entry->message_id, "cron job ", strlen("cron job ")) == 0)
+		shorten_job_message(entry);
 	if (entry->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED && find_word(entry->detail_log) != NULL)
 		entry->detail_log = NULL;	/* it quotes the statements of all sessions, and the client's detail does not */
-	if (!entry->output_to_server || (entry->hide_stmt && entry->hide_ctx) ||
-		(word == NULL && find_word(entry->context) == NULL && find_word(entry->internalquery) == NULL))
+	if (!entry->output_to_server || (entry->hide_stmt && entry->hide_ctx))
+		return;
+	word = find_word(debug_query_string);
+	if (word == NULL && find_word(entry->context) == NULL && find_word(entry->internalquery) == NULL)
 		return;
 	entry->hide_stmt = entry->hide_ctx = true;
 	if (entry->elevel < ERROR)

@@ -111,7 +111,8 @@ extern void neon_guard_personal_logins(void);
 /* ---- secrets.c: superusers' passwords stay out of the statistics */
 extern void neon_hide_secrets(void);
 
-/* ---- logged_secrets.c: the passwords in failed statements stay out of the log */
+/* ---- logged_secrets.c: the passwords in failed statements and in pg_cron's jobs stay out of the log */
+extern const char *neon_find_credentials(const char *text);
 extern void neon_hide_logged_secrets(void);
 
 #endif							/* NEON_PRIVILEGES_H */

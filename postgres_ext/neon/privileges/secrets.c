@@ -106,9 +106,12 @@ hide_activity(void)
 	for (int i = 1; i <= pgstat_fetch_stat_numbackends(); i++)
 	{
 		PgBackendStatus *backend = &local_backend(i)->backendStatus;
+		const char *text = backend->st_activity_raw;
+		const char *rest = neon_find_credentials(text);
 
-		if (backend->st_procpid != MyProcPid && may_hold_password(backend->st_activity_raw) &&
-			(superuser_arg(backend->st_userid) || has_password_value(backend->st_activity_raw)))
+		if (backend->st_procpid != MyProcPid &&
+			((rest != NULL && strpbrk(rest, "'$") != NULL) ||
+			 (may_hold_password(text) && (superuser_arg(backend->st_userid) || has_password_value(text)))))
 			backend->st_activity_raw = (char *) "<insufficient privilege>";
 	}
 }

@@ -233,6 +233,14 @@ def test_no_failed_statement_leaves_its_password_in_the_log(new_project):
         "do $$ begin execute format('alter role nobody password %s',\n'hunter2'); end $$",
         "select change('hunter2')",
         "create user nobody identified by 'hunter2'",
+        "alter role nobody pasword 'hunter2'",
+        "ALTER\n  USER nobody passwrd hunter2",
+        "create group nobody'hunter2'",
+        "do $$ begin execute 'alter ' || 'role nobody pasword hunter2'; end $$",
+        "create user mapping for current_user server nowhere options (pasword 'hunter2')",
+        "create server s foreign data wrapper absent options (secret 'hunter2')",
+        "create subscription s connection 'pasword=hunter2' publication p",
+        "select dblink_connect('pasword=hunter2')",
         "create subscription s connection 'postgresql://nobody:hunter2%@localhost' publication p",
     ):
         with pytest.raises(psycopg.ProgrammingError):
@@ -242,3 +250,16 @@ def test_no_failed_statement_leaves_its_password_in_the_log(new_project):
     path = f"{project.path}/endpoints/{project.endpoint()['id']}/logs"
     wait_until(lambda: "the_last_one" in str(project.api("GET", path)), "the log")
     assert "hunter2" not in str(project.api("GET", path))
+
+
+def test_a_job_of_pg_cron_leaves_no_password_in_the_log(new_project):
+    project = new_project(settings={"preload_libraries": {"enabled_libraries": ["pg_cron"]}})
+    project.sql("create extension pg_cron", "create role app")
+    jobs = ("alter role app password 'hunter2'", "alter role app pasword hunter2", "select length($x$hunter2$x$) ")
+    project.sql(*(f"select cron.schedule('* * * * *', $${job}$$)" for job in jobs))
+    ended = "select count(distinct jobid) from cron.job_run_details where end_time is not null"
+    wait_until(lambda: project.sql(ended) == [(len(jobs),)], "the jobs", 120)
+    project.sql("do $$ begin raise warning 'the last one'; end $$")
+    path = f"{endpoint_path(project)}/logs"
+    wait_until(lambda: "the last one" in str(project.api("GET", path)), "the log")
+    assert "starting: select length(" in (logged := str(project.api("GET", path))) and "hunter2" not in logged

@@ -319,6 +319,9 @@ def test_an_owners_passwords_are_in_no_statistics(project: Project) -> None:
         ):
             owner.run(statement)
             assert watcher.run(activity) == [("<insufficient privilege>",)], statement
+        with pytest.raises(psycopg.errors.SyntaxError):
+            owner.run("alter role discreet pasword 'hunter2'")
+        assert watcher.run(activity) == [("<insufficient privilege>",)]
         owner.run(harmless := "select password, 'https://shop.test/a@b' from logins order by password")
         assert watcher.run(activity) == [(harmless,)]
         texts = [text for (text,) in watcher.run("select query from pg_stat_statements")]
