@@ -133,6 +133,10 @@ class Cluster:
         except RequestFailed as error:
             raise _of_control_plane(error) from None
 
+    def settings(self, timeline: Timeline) -> dict[str, str]:
+        """The settings of its endpoint that change answers. Only a control plane knows any. Raises RequestFailed."""
+        return self.report(f"/control/v1/timeline/{timeline.id}/settings") or {}
+
     def attached_to(self, pageserver: Node) -> list[str]:
         """The ids of the tenants that a pageserver serves."""
         locations = self.client.call(Scope.PAGESERVER_API, "GET", pageserver.http, "/v1/location_config", timeout_s=10)

@@ -86,21 +86,25 @@ def configuration(control: ControlFile, major: int, origins_bytes: int, owner: s
     }
 
 
+def carried_settings(of_endpoint: Mapping[str, str], alter_system: bytes) -> bytes:
+    """The lines of postgresql.conf for the settings that change answers. Those of ALTER SYSTEM come last, so they win."""
+    quoted = {name: value.replace("\\", "\\\\").replace("'", "''") for name, value in of_endpoint.items()}
+    carried = b""
+    for line in [f"{name} = '{value}'".encode() for name, value in quoted.items()] + alter_system.split(b"\n"):
+        name = line.partition(b" = ")[0].decode(errors="replace").lower()
+        if changes_answers(name) and not name.startswith(("max_", "#")):  # the control file has what the data need
+            carried += line + b"\n"
+    return carried
+
+
 def _configure(data: Path, owner: str, settings: Mapping[str, str]) -> None:
     control = ControlFile.parse((data / "global/pg_control").read_bytes())
     major, origins = int((data / "PG_VERSION").read_text()), data / ORIGINS_FILE
     stand_in = (data / SUPERUSER_FILE).read_bytes() if (data / SUPERUSER_FILE).exists() else b""
     for name, text in configuration(control, major, origins.stat().st_size if origins.exists() else 0, owner, stand_in).items():
         (data / name).write_text(text)
-    quoted = {name: value.replace("\\", "\\\\").replace("'", "''") for name, value in settings.items()}
-    lines = [f"{name} = '{value}'".encode() for name, value in quoted.items()] + (data / ALTER_SYSTEM_FILE).read_bytes().split(
-        b"\n"
-    )
     with (data / "postgresql.conf").open("ab") as file:
-        for line in lines:
-            name = line.partition(b" = ")[0].decode(errors="replace").lower()
-            if changes_answers(name) and not name.startswith(("max_", "#")):  # the control file has what the data need
-                file.write(line + b"\n")
+        file.write(carried_settings(settings, (data / ALTER_SYSTEM_FILE).read_bytes()))
     (data / ALTER_SYSTEM_FILE).rename(data / ALTER_SYSTEM_SET_ASIDE)
     for slot in (data / "pg_replslot").iterdir():  # their WAL is not in the export
         shutil.rmtree(slot)

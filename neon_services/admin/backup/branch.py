@@ -6,6 +6,7 @@ chains that the catalog lists are ever deleted from. So a run can be killed anyw
 
 import contextlib
 import hashlib
+import json
 import os
 import socket
 import threading
@@ -51,6 +52,11 @@ class Placement:
     nodes: list[Node]
     tenant: Tenant
     timeline: Timeline
+    settings: dict[str, str]  #: those of its endpoint that change answers
+
+    @property
+    def settings_sha256(self) -> str:
+        return hashlib.sha256(json.dumps(self.settings, sort_keys=True).encode()).hexdigest() if self.settings else ""
 
 
 class BranchBackup:
@@ -135,11 +141,13 @@ class BranchBackup:
                 self._save()
                 self.folder.delete(pieces)
 
-    def base_is_due(self) -> bool:
+    def base_is_due(self, placement: Placement) -> bool:
         chain = self.catalog.open_chain
         if chain is None or not chain.bases:
             return True
         newest = chain.bases[-1]
+        if newest.settings_sha256 != placement.settings_sha256:  # the WAL does not have the endpoint's settings
+            return True
         return chain.end_lsn > newest.lsn and time.time() - newest.time_s >= self._policy.base_every_s
 
     def take_base(self, placement: Placement, meanwhile: Callable[[], None]) -> None:
@@ -162,12 +170,12 @@ class BranchBackup:
         interrupted = threading.Event()
         with ThreadPoolExecutor(1) as thread:
             try:
-                storing = thread.submit(self._store_base, chain, base, source, interrupted)
+                storing = thread.submit(self._store_base, chain, base, source, placement.settings, interrupted)
                 while not wait([storing], self._policy.interval_s).done:
                     meanwhile()
             finally:
                 interrupted.set()
-        base = msgspec.structs.replace(base, stored_bytes=storing.result())
+        base = msgspec.structs.replace(base, stored_bytes=storing.result(), settings_sha256=placement.settings_sha256)
         chain.bases = [*(other for other in chain.bases if chain.base_key(other) != chain.base_key(base)), base]
         self._notes = {}  # restores those that were deleted by accident
         self._save()
@@ -189,7 +197,9 @@ class BranchBackup:
         self._save()
         return chain
 
-    def _store_base(self, chain: Chain, base: Base, source: BaseSource, interrupted: threading.Event) -> int:
+    def _store_base(
+        self, chain: Chain, base: Base, source: BaseSource, settings: dict[str, str], interrupted: threading.Event
+    ) -> int:
         progress = Progress()
         progress.total_bytes = base.size_bytes
 
@@ -201,7 +211,7 @@ class BranchBackup:
                 yield chunk
 
         with contextlib.closing(source.fullbackup()) as fullbackup:
-            archive = base_archive(received(fullbackup), base, chain.pg_version)
+            archive = base_archive(received(fullbackup), base, chain.pg_version, settings)
             with contextlib.closing(encrypted(archive, chain.recipients)) as content:
                 return self.folder.put_stream(chain.base_key(base), content, base.size_bytes)
 

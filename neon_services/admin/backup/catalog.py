@@ -35,6 +35,7 @@ class Base(msgspec.Struct, frozen=True):
     wal_from_lsn: Lsn  #: the start of its last record, which Postgres reads again when recovery ends
     size_bytes: int = 0  #: of its databases
     stored_bytes: int = 1  #: of its file; earlier releases did not record it
+    settings_sha256: str = ""  #: of the endpoint's settings in it; empty if it has none
 
 
 class Chain(msgspec.Struct, kw_only=True):

@@ -36,7 +36,8 @@ architecture, and the locales and extensions that the databases use.
      sudo -u postgres /usr/lib/postgresql/{major}/bin/pg_ctl -D /srv/restore/data -o "-p 5433 -k /tmp" -l /srv/restore/log start
      sudo -u postgres psql -h /tmp -p 5433 -U cloud_admin -l
 
-Unlogged tables are empty. Replication slots and the endpoint's settings are not in the backup.
+Unlogged tables are empty. Replication slots are not in the backup.
+postgresql.conf has the endpoint's settings that change answers, such as search_path, and no others.
 Set shared_preload_libraries for extensions that need it, such as pg_stat_statements.
 postgresql.auto.conf.exported has what ALTER SYSTEM had set when the base backup was taken.
 Subscriptions do not run until you remove max_logical_replication_workers from postgresql.conf.
@@ -101,7 +102,8 @@ $ADVICE The log is $PGDATA/restore.log"
 done
 # Recovery goes on to the first commit after the time, and DROP DATABASE deletes its files before it commits.
 invalid() {{
-  PGOPTIONS='-c search_path=pg_catalog -c role=none' psql -XAt -h "$SOCKET" -p 5432 -U "$SUPERUSER" -d postgres \
+  PGOPTIONS='-c search_path=pg_catalog -c role=none -c statement_timeout=0' \
+    psql -XAt -h "$SOCKET" -p 5432 -U "$SUPERUSER" -d postgres \
     -c "select datname from pg_database where datconnlimit = -2 and (pg_stat_file('base/' || oid, true)).isdir is $1"
 }}
 DROPPED=${{TIME:+$(invalid null)}}

@@ -48,7 +48,7 @@ class Run:
             self._policy = replace(self._policy, recipients=checked_recipients(self._policy.recipients, identity))
             self._copy_wal()
         for name in self._names:
-            if name in self._placements and (new_base or self._backups[name].base_is_due()):
+            if name in self._placements and (new_base or self._backups[name].base_is_due(self._placements[name])):
                 with self._attempt(name):
                     self._backups[name].take_base(self._placements[name], self._copy_wal)
                 self._copy_wal()
@@ -103,7 +103,7 @@ class Run:
 
     def _copy_branch(self, name: str, tenants: list[Tenant], nodes: list[Node]) -> None:
         tenant, timeline = self._find(name, tenants)
-        placement = Placement(nodes, tenant, timeline)
+        placement = Placement(nodes, tenant, timeline, self._cluster.settings(timeline))
         if name not in self._backups:
             self._backups[name] = BranchBackup(self._cluster.client, self._target, self._policy, placement)
         if self._backups[name].ids != (tenant.project_id, timeline.branch_id):

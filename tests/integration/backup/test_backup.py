@@ -71,6 +71,26 @@ def test_the_backup_of_a_release_is_continued(whole, shell, shop, version):
     assert len(backups.catalog()["chains"]) == 1 and rows(backups) == late
 
 
+def test_a_restored_server_has_the_settings_that_change_answers(whole, shell):
+    (project := ApiProject(whole)).add_role("root", superuser=True)
+    project.configure(search_path='"it\'s", public', timezone="Asia/Tokyo", work_mem="7MB")
+    system = {"default_transaction_isolation": "serializable", "archive_command": "false"}
+    project.sql(*(f"alter system set {name} = '{value}'" for name, value in system.items()), role="root")
+    names = "search_path, timezone, default_transaction_isolation, work_mem"
+    shown = f"select array_agg(current_setting(name)) from unnest('{{{names}}}'::text[]) name"
+    (backups := Backups(shell, project)).run()
+    backups.run()
+    assert len(backups.files("base")) == 1
+    with backups.restored() as session:
+        assert session.execute(shown).fetchone() == (['"it\'s", public', "Asia/Tokyo", "serializable", "4MB"],)
+        assert session.execute("select from pg_file_settings where name = 'archive_command'").fetchall() == []
+    project.configure(timezone="Europe/Oslo")
+    backups.run()
+    backups.verify()
+    with backups.restored() as session:
+        assert session.execute(shown).fetchone() == (['"$user", public', "Europe/Oslo", "serializable", "4MB"],)
+
+
 def test_any_time_is_restored_across_open_transactions_suspension_and_a_crash(whole, shell, shop):
     shop.configure(max_prepared_transactions="2")
     backups, moments = Backups(shell, shop), []
@@ -254,7 +274,7 @@ def test_a_fullbackup_that_breaks_off_stores_nothing(tmp_path, broken):
             raise ProtocolViolation("torn")
 
     subprocess.run(["age-keygen", "-o", tmp_path / "key"], check=True, capture_output=True)
-    content = encrypted(base_archive(fullbackup(), Base(0, 16, 8), 15), checked_recipients([], tmp_path / "key"))
+    content = encrypted(base_archive(fullbackup(), Base(0, 16, 8), 15, {}), checked_recipients([], tmp_path / "key"))
     folder = Target(str(tmp_path)).open("branch")
     with pytest.raises(ProtocolViolation, match="torn" if broken else "ends before"):
         folder.put_stream("base", content, 0)
