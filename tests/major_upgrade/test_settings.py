@@ -82,5 +82,24 @@ def test_many_origins_and_subscriptions(whole):
         "select pg_replication_origin_advance(roname, '1/0') from pg_replication_origin",
         role="root",
     )
+    with pytest.raises(UpgradeFailed, match="replication origin o1,"):
+        project.upgrade(18, finalize=True)
+    assert project.major(project.upgrade(18)) == 18
+    project.sql("select pg_replication_origin_drop('o' || i) from generate_series(1, 260) i", role="root")
     project.upgrade(18, finalize=True)
     assert project.sql("select count(*) from pg_replication_origin_status where remote_lsn = '1/0'", role="root") == [(21,)]
+
+
+def test_a_branch_that_archives_its_wal_is_upgraded_only_after_a_decision(whole):
+    project, archiving = with_superuser(whole), "select current_setting('archive_mode')"
+    project.sql("alter system set archive_mode = on", "alter system set archive_command = 'true'", role="root")
+    project.work("restart")
+    assert project.sql(archiving, branch=project.upgrade(17)) == [("off",)]
+    with pytest.raises(UpgradeFailed, match="ALTER SYSTEM RESET archive_mode"):
+        project.upgrade(17, finalize=True)
+    assert (project.major(), project.sql(archiving)) == (15, [("on",)])
+    project.sql("alter system reset archive_mode", role="root")
+    project.upgrade(17, finalize=True)
+    project.sql("alter system set archive_mode = on", "alter system set archive_command = 'true'", role="root")
+    project.work("restart")
+    assert (project.major(), project.sql(archiving)) == (17, [("on",)])

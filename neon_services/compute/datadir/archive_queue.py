@@ -22,10 +22,14 @@ _OFF = ("off", "false", "no", "0", "")
 _HISTORY = re.compile(r"[0-9A-F]{24}\.[0-9A-F]{8}\.backup")
 
 
+def is_archiving(archive_mode: str | None) -> bool:
+    return (archive_mode or "").lower() not in _OFF
+
+
 async def restore_archive_queue(directory: DataDirectory, proposer: ProposerChild, archive_mode: str | None) -> None:
     """Before Postgres starts. Raises ProposerFailed, and NeonError when the safekeepers do not even give the last segment."""
     position, wal = directory.path / ARCHIVE, directory.path / WAL_DIRECTORY
-    if (archive_mode or "").lower() in _OFF:
+    if not is_archiving(archive_mode):
         if position.exists():
             position.write_text("0")
         return

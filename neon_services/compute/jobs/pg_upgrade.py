@@ -19,6 +19,7 @@ from neon_services.compute.catalog.event_trigger_owners import disarm_triggers, 
 from neon_services.compute.catalog.extension_owners import read_owners, restore_owners
 from neon_services.compute.catalog.ledger import Ledger, read_ledger, write_ledger
 from neon_services.compute.catalog.privileges import keep_managing_roles
+from neon_services.compute.datadir.archive_queue import is_archiving
 from neon_services.compute.datadir.datadir import CONTROL_FILE
 from neon_services.compute.jobs.upgrade_settings import Counts, server_settings, taken_settings
 from neon_services.compute.node.postgres_process import server_version
@@ -33,10 +34,13 @@ from neon_services.wal.control_data import ControlFile
 
 _PORT = 50432  # only a part of the socket's name
 _JOBS = 4
+_NAMES_SHOWN = 20
 _REPORT_CHARACTERS = 3000
 #: Stored composite values carry this version, so the option must not be dropped to get past the error.
 _NEWER_COLUMN_OPTION = 'unrecognized parameter "pg_attver"'
 _SUBSCRIPTIONS = "SELECT subname FROM pg_subscription WHERE subenabled OR subslotname IS NOT NULL"
+#: The origins with a position that an application or an extension has made. Those of subscriptions begin with pg_.
+_OWN_ORIGINS = "SELECT external_id FROM pg_replication_origin_status WHERE external_id !~ '^pg_[0-9]' ORDER BY local_id"
 
 
 class Objection(NeonError):
@@ -79,7 +83,8 @@ class PgUpgrade:
             collation_versions = await read_versions(self._server(old), session)
             counts = await _count(self._server(old), session, origins)
             if in_place:
-                _refuse_replication(slots, await column(session, _SUBSCRIPTIONS))
+                _refuse_archiving(system_settings)
+                _refuse_replication(slots, await column(session, _SUBSCRIPTIONS), await column(session, _OWN_ORIGINS))
         await self._initdb(install_user)
         _configure(new, system_settings)
         problem = f"Postgres {new.major} does not accept what ALTER SYSTEM has set: reset that first"
@@ -168,8 +173,18 @@ async def _count(server: Server, session: Session, origins: int) -> Counts:
     return Counts(max(origins, subscriptions), relations)
 
 
-def _refuse_replication(slots: list[str], subscriptions: list[str]) -> None:
-    if found := [*(f"replication slot {name}" for name in slots), *(f"subscription {name}" for name in subscriptions)]:
+def _refuse_archiving(system_settings: Mapping[str, str]) -> None:
+    """The upgraded data are another cluster, whose segments could replace those in the archive. So they start without one."""
+    if is_archiving(system_settings.get("archive_mode")):
+        raise Objection(
+            "the branch archives its WAL, and the upgraded data cannot continue that archive: run ALTER SYSTEM RESET"
+            " archive_mode first. After the upgrade, set up a new archive, and take a base backup"
+        )
+
+
+def _refuse_replication(slots: list[str], subscriptions: list[str], origins: list[str]) -> None:
+    kinds = {"replication slot": slots, "subscription": subscriptions, "replication origin": origins}
+    if found := [f"{kind} {name}" for kind, names in kinds.items() for name in names[:_NAMES_SHOWN]]:
         raise Objection(f"{', '.join(found)} would lose its position: drop it first, and create it again after the upgrade")
 
 
