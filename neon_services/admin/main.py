@@ -21,6 +21,7 @@ from neon_services.admin.backup import commands as backup
 from neon_services.admin.client import TOKEN_LIFE_S, Client, read_file, read_local_state
 from neon_services.admin.cluster import PAGESERVER, PATHS, SAFEKEEPER, Cluster, Node
 from neon_services.admin.output import EXIT_PROBLEMS, Result, printable
+from neon_services.admin.stock_tar import rewriting
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.lsn import Lsn, parse_lsn
@@ -359,7 +360,8 @@ def _export(cluster: Cluster, arguments: argparse.Namespace) -> Result | None:
         return transfer.export_directory(cluster, name, arguments.lsn, arguments.directory, arguments.owner, discarded)
     if arguments.owner is not None:
         raise ConfigError("--owner needs --directory")
-    transfer.export(cluster, name, arguments.lsn, sys.stdout.buffer, discarded)
+    with rewriting(sys.stdout.buffer, cluster.settings(cluster.timeline(name)[1])) as target:
+        transfer.export(cluster, name, arguments.lsn, target, discarded)
     return None
 
 

@@ -189,6 +189,7 @@ def move_out_and_in(operator: Operator) -> None:
     operator.on("two", "useradd -m mover && chmod 700 /home/mover && echo 'mover ALL=NOPASSWD: ALL' > /etc/sudoers.d/mover")
     as_user(documented("sudo neon-admin export TIMELINE >", {"TIMELINE": _TIMELINE}))
     as_user(documented("mkdir -m 700 pgdata"))
+    as_user("sed -i s/postgres/mover/ pgdata/pg_ident.conf")
     as_user(documented("/usr/lib/postgresql/15/bin/pg_ctl", {"15": 17, "/srv/shop": "pgdata", "5433": 5432}))
     said = as_user(documented("pg_basebackup -h", {"old-server": "/tmp", "postgres": "cloud_admin", "TENANT": _TENANT}))
     as_user("/usr/lib/postgresql/17/bin/pg_ctl -D pgdata stop")

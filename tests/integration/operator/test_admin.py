@@ -22,6 +22,7 @@ from neon_services.local.processes import AS_USER, SCRIPTS, make_directory
 from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.releases import RELEASES, released_tree
+from tests.support.api_support import ApiProject
 from tests.support.cluster import free_port, http
 from tests.support.compute_fixture import running_stock
 from tests.support.control_plane_support import Project, restart
@@ -42,7 +43,7 @@ def shell(whole):
 
 @pytest.fixture(scope="module")
 def shop(whole):
-    project = Project(whole, "shop")
+    project = ApiProject(whole, name="shop")
     project.query("create table orders as select generate_series(1, 1000) as id")
     return project
 
@@ -155,6 +156,9 @@ def test_refusals_change_nothing(whole, shell, shop):
 @pytest.mark.long
 def test_export_to_stock_postgres_and_import_from_it(whole, shell, shop):
     tenant, timeline = whole.branch_of(shop.path, shop.main)
+    shop.configure(timezone="Asia/Tokyo")
+    password = shop.add_role("exporter", superuser=True)
+    shop.sql("alter system set search_path = 'x', public", "alter system set archive_command = 'false'", role="exporter")
     shell.run(documented("sudo neon-admin export TIMELINE >", {"TIMELINE": timeline}))
     shell.run(documented("mkdir -m 700 pgdata"), **AS_USER)
     port = free_port()
@@ -162,8 +166,13 @@ def test_export_to_stock_postgres_and_import_from_it(whole, shell, shop):
         conf.write(f"port = {port}\nunix_socket_directories = ''\n")
     shell.run(f"{whole.binary('pg_ctl')} -D pgdata -l postgres.log start", **AS_USER)
     try:
-        with psycopg.connect(f"host=127.0.0.1 port={port} user=cloud_admin dbname=neondb") as stock:
+        with psycopg.connect(f"host=127.0.0.1 port={port} user=exporter dbname=neondb", password=password) as stock:
             assert stock.execute("select count(*) from orders").fetchall() == [(1000,)]
+            shown = "select current_setting('timezone'), current_setting('search_path')"
+            assert stock.execute(shown).fetchall() == [("Asia/Tokyo", "x, public")]
+            assert stock.execute("select from pg_file_settings where name = 'archive_command'").fetchall() == []
+        with pytest.raises(psycopg.OperationalError, match="password"):
+            psycopg.connect(f"host=127.0.0.1 port={port} user=cloud_admin dbname=neondb")
     finally:
         shell.run(f"{whole.binary('pg_ctl')} -D pgdata stop -m immediate", **AS_USER)
 
