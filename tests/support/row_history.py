@@ -2,6 +2,8 @@
 
 from neon_services.local.services import http
 
+MODES = {"file": {}, "apply": {"apply": True}, "batches": {"apply": True, "in_batches": True}}
+
 
 def ask(project, kind, branch=None, key=None, **body):
     """The result, or the error's text."""
@@ -23,3 +25,11 @@ def commit(project, statements):
         session.execute(statements)
         (xid,) = session.execute("select xid(pg_current_xact_id())::text::bigint").fetchone()
     return next(one for one in ask(project, "transactions", since=since)["transactions"] if one["xid"] == xid)
+
+
+def undo(project, transactions, way="apply", **body):
+    """Undo these entries of the list in one of the ``MODES``. Returns what ``ask`` returns."""
+    report = ask(project, "undo", transaction_ids=[one["id"] for one in transactions], **MODES[way], **body)
+    if way == "file" and not isinstance(report, str) and report.get("sql"):
+        project.sql(report["sql"])
+    return report

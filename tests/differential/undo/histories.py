@@ -23,10 +23,9 @@ from tests import seeds
 from tests.differential.undo.schemas import ROWS, Generator
 from tests.support.api_support import ApiProject
 from tests.support.control_plane_support import running_whole
-from tests.support.row_history import ask, position
+from tests.support.row_history import MODES, ask, position
 from tests.support.stock_server import StockServer
 
-MODES = {"file": {}, "apply": {"apply": True}, "batches": {"apply": True, "in_batches": True}}
 ODD_SETTINGS = {
     "datestyle": "German",
     "intervalstyle": "sql_standard",

@@ -9,27 +9,20 @@ import pytest
 from neon_services.local.services import http
 from tests import seeds
 from tests.differential.undo import histories
-from tests.support.row_history import ask, commit, position
+from tests.support.row_history import MODES, ask, commit, position, undo
 from tests.waiting import wait_until
 
 _USERS = """create table users (id int primary key, plan text, logins int default 0, stamp int default 0);
 insert into users select g, 'plan ' || g % 3 from generate_series(1, 3000) g"""
 _OOPS = "update users set plan = 'oops'"
 _WRONG = "select id from users where plan <> 'plan ' || id % 3 order by id"
-_WAYS = list(histories.MODES)
+_WAYS = list(MODES)
 
 
 @pytest.fixture
 def shop(new_project):
     (project := new_project()).sql(_USERS)
     return project
-
-
-def undo(project, transactions, way="apply", **body):
-    report = ask(project, "undo", transaction_ids=[one["id"] for one in transactions], **histories.MODES[way], **body)
-    if way == "file" and not isinstance(report, str) and report.get("sql"):
-        project.sql(report["sql"])
-    return report
 
 
 def test_random_histories_agree_with_stock_postgres_without_the_mistakes(whole, new_project):
@@ -174,7 +167,7 @@ def test_batches_wait_for_a_locked_row_and_go_on_after_a_cancellation(shop):
         job = http(
             "POST",
             f"{path}/undo",
-            {"transaction_id": mistake["id"], **histories.MODES["batches"]},
+            {"transaction_id": mistake["id"], **MODES["batches"]},
             token=shop.whole.control.key,
         )
         wait_until(lambda: len(shop.sql(_WRONG)) < 1000, "the batches before the locked row", 120)

@@ -3,9 +3,8 @@
 import psycopg
 import pytest
 
-from tests.integration.rows.test_undo import undo
 from tests.support.api_support import ApiProject
-from tests.support.row_history import ask, commit
+from tests.support.row_history import ask, commit, undo
 
 _PRICES = "create table t (id serial primary key, price int); insert into t (price) values (5), (7)"
 _DELETE, _UPDATE = "delete from t where id = 1", "update t set price = null"
