@@ -3,10 +3,8 @@
 Invariant: no secret is replaced, and none is generated that a running cluster may have already.
 """
 
-import os
 import secrets
 import tempfile
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -23,25 +21,21 @@ from ansible.module_utils import neon_authority  # noqa: E402
 from ansible.module_utils import neon_vault as vault  # noqa: E402
 
 _CERTIFICATE, _KEY = "ca-private.pem", "ca-private.key"
-_FORMER = "single-node/secrets"  # below .cache
 ARGUMENTS: dict[str, Any] = {
     "directory": {"type": "path", "required": True},
     "generated": {"type": "list", "elements": "str", "default": []},
     "deployed": {"type": "list", "elements": "str", "default": []},
     "authorities": {"type": "list", "elements": "dict", "default": []},
-    "clones": {"type": "list", "elements": "path", "default": []},
     "create": {"type": "bool", "default": True},
-    "take_over": {"type": "bool", "default": True},
     "recovering": {"type": "bool", "default": False},
 }
 
 
 @dataclass
 class Store:
-    """The directory of an inventory's secrets, and the ``.cache`` directories in which releases up to 0.2.0 kept them."""
+    """The directory of an inventory's secrets."""
 
     directory: Path
-    caches: list[Path]
     writes: bool = True
     faults: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
@@ -50,19 +44,16 @@ class Store:
 
     def have_secret(self, name: str, *, deployed: bool) -> None:
         path = self.directory / name
-        former = [file for cache in self.caches if (file := cache / _FORMER / name).is_file() and not file.is_symlink()]
         if not path.exists():
-            if deployed and not former:
+            if deployed:
                 self.faults.append(
-                    f"{path} is missing, and the cluster runs with that secret. Copy it from where site.yml ran before (up to "
-                    f"release 0.2.0: .cache/{_FORMER} of that clone). To change the secret, write a new one into that file"
+                    f"{path} is missing, and the cluster runs with that secret. Copy it from where site.yml ran before. "
+                    "To change the secret, write a new one into that file"
                 )
+            if deployed or not self.writes:
                 return
-            if not self.writes:
-                return
-            self._create(path, former[0].read_bytes() if former else f"{secrets.token_hex(32)}\n".encode())
-        self._check(path, former)
-        self._leave_in_clone(f"{_FORMER}/{name}", path, link=True)
+            self._create(path, f"{secrets.token_hex(32)}\n".encode())
+        self._check(path)
 
     def have_authority(self, directory: Path, zone: str, chains: list[str], *, recovering: bool) -> None:
         """``chains``: the certificates that hosts have now."""
@@ -73,26 +64,19 @@ class Store:
             whole = (place / _KEY).exists() and (place / _CERTIFICATE).exists()
             return whole and all(issuer == load_pem_x509_certificate(vault.read(place / _CERTIFICATE)) for issuer in in_use)
 
-        is_default = directory == self.directory / "certificates" / zone
-        former = [place for cache in self.caches if is_default and fits(place := cache / "certificates" / zone)]
-        if not (directory / _KEY).exists() and not (directory / _CERTIFICATE).exists():
-            if not self.writes and (former or not in_use):
+        if not in_use and not (directory / _KEY).exists() and not (directory / _CERTIFICATE).exists():
+            if not self.writes:
                 return
-            if former:
-                self._copy_authority(former[0], directory)
-            elif not in_use:
-                self._create_authority(directory, recovering=recovering)
+            self._create_authority(directory, recovering=recovering)
         if not fits(directory):
             self.faults.append(
                 f"{directory} lacks the private CA that clients trust ({_CERTIFICATE} and {_KEY}). If the zone was not {zone} "
                 "before, correct neon_zone, or rename the old zone's directory. Otherwise copy that directory from "
-                f"where site.yml ran before (up to release 0.2.0: .cache/certificates/{zone} of that clone). If the CA is "
+                "where site.yml ran before. If the CA is "
                 "lost, delete the directory, and /etc/neon/endpoints-*.crt on all hosts; clients then need the new one"
             )
             return
-        self._check(directory / _KEY, [place / _KEY for place in former])
-        if is_default:
-            self._leave_in_clone(f"certificates/{zone}/{_CERTIFICATE}", directory / _CERTIFICATE, link=False)
+        self._check(directory / _KEY)
 
     def keep_plain_text_out_of_git(self) -> None:
         plain = [path for path in self.secrets if path.is_relative_to(self.directory) and vault.is_plain(path)]
@@ -111,53 +95,21 @@ class Store:
     def _create_authority(self, directory: Path, *, recovering: bool) -> None:
         with tempfile.TemporaryDirectory() as scratch:
             neon_authority.make(Path(scratch))
-            self._copy_authority(Path(scratch), directory)
+            self._create(directory / _KEY, Path(scratch, _KEY).read_bytes())
+            self._create(directory / _CERTIFICATE, Path(scratch, _CERTIFICATE).read_bytes(), secret=False)
         if recovering:
             self.notes.append(f"the cluster's private CA was not found: clients that verify need {directory / _CERTIFICATE}")
-
-    def _copy_authority(self, source: Path, directory: Path) -> None:
-        self._create(directory / _KEY, vault.read(source / _KEY))
-        self._create(directory / _CERTIFICATE, vault.read(source / _CERTIFICATE), secret=False)
 
     def _create(self, path: Path, content: bytes, *, secret: bool = True) -> None:
         vault.create(path, content, secret=secret)
         self.created.append(path)
 
-    def _check(self, path: Path, former: list[Path]) -> None:
+    def _check(self, path: Path) -> None:
         self.secrets.append(path)
         try:
-            content = vault.read(path)
+            vault.read(path)
         except AnsibleError:
             self.faults.append(f"no vault password of this run decrypts {path}. Use --ask-vault-pass or --vault-password-file")
-            return
-        for copy in former:
-            if not copy.samefile(path) and copy.read_bytes() == content:
-                self.notes.append(f"{copy} is a copy of {path}. Only a rollback to release 0.2.0 needs it: otherwise delete it")
-
-    def _leave_in_clone(self, name: str, path: Path, *, link: bool) -> None:
-        """Scripts for earlier releases read the file there. A link or a public certificate is no secret."""
-        former = vault.PROJECT / ".cache" / name
-        is_clone = (vault.PROJECT / "galaxy.yml").exists() and os.access(vault.PROJECT, os.W_OK)
-        if is_clone and self.writes and self.caches and not former.exists():
-            former.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            former.unlink(missing_ok=True)  # a link whose file is gone
-            if link:
-                former.symlink_to(path)
-            else:  # release 0.2.0 would write a new CA through a link
-                former.write_bytes(path.read_bytes())
-
-
-def regenerated_password(variables: Mapping[str, Any]) -> list[str]:
-    """A copy of the single-node inventory of 0.2.0 or before generates its password as soon as that is looked up."""
-    path = Path(variables["single_node_secrets"], "app_password")
-    if path.exists():
-        return []
-    for role in variables.get("compute_roles") or ():
-        role.get("password")  # runs the lookup
-    if not path.exists():  # the inventory does not use the file
-        return []
-    path.unlink()
-    return [f"{path} is missing, and the cluster runs with that password. Copy {path.parent} from where site.yml ran before"]
 
 
 class ActionModule(ActionBase):
@@ -167,10 +119,7 @@ class ActionModule(ActionBase):
     def run(self, tmp: str | None = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         super().run(tmp, task_vars)
         _, given = self.validate_argument_spec(ARGUMENTS)
-        clones = dict.fromkeys(Path(clone).resolve() for clone in (vault.PROJECT, *given["clones"]))
-        store = Store(
-            vault.locate(given["directory"]), [clone / ".cache" for clone in clones if given["take_over"]], given["create"]
-        )
+        store = Store(vault.locate(given["directory"]), given["create"])
         try:
             for name in given["generated"]:
                 store.have_secret(name, deployed=name in given["deployed"])
@@ -181,8 +130,4 @@ class ActionModule(ActionBase):
                 store.keep_plain_text_out_of_git()
         except OSError as error:
             store.faults.append(f"{error}. Set cluster_secrets_dir to a writable directory, and keep it safe")
-        if task_vars and "app_password" in set(given["deployed"]) - set(given["generated"]):
-            for host in task_vars["groups"].get("computes", []):
-                if "single_node_secrets" in task_vars["hostvars"][host]:
-                    store.faults += regenerated_password(task_vars["hostvars"][host])
         return {"changed": bool(store.created), "faults": list(dict.fromkeys(store.faults)), "notes": store.notes}

@@ -42,15 +42,6 @@ _DEPRECATED_VARIABLES = {
     "compute_mode": "every compute is a primary, so remove it",
     "firewall_ssh_port": "the firewall finds the ports of sshd; open others with firewall_extra_rules",
 }
-_DEPRECATED_TAGS = {
-    "neon_services": "every run installs the programs",
-    "neon_services_install": "every run installs the programs",
-    "neon_services_user": "every run creates the user",
-    "firewall_configure": "use firewall_load",
-    "firewall_run": "use firewall",
-    "remote_storage_access": "use the tags of the services, which get their S3 keys with their configuration",
-    "storage_broker_configure": "use storage_broker",
-}
 
 
 @functools.cache
@@ -110,13 +101,10 @@ def misspelled(groups: Groups, hostvars: HostVars) -> list[str]:
     ]
 
 
-def deprecated(groups: Groups, hostvars: HostVars, tags: Iterable[str]) -> list[str]:
-    """One note for each deprecated variable of the inventory and each deprecated tag of this run."""
+def deprecated(groups: Groups, hostvars: HostVars) -> list[str]:
+    """One note for each deprecated variable of the inventory."""
     names = {name for host in groups.get("all", []) for name in hostvars[host]}
-    return [
-        *(f"the variable {name} is deprecated: {note}" for name, note in _DEPRECATED_VARIABLES.items() if name in names),
-        *(f"the tag {tag} is deprecated: {_DEPRECATED_TAGS[tag]}" for tag in sorted(_DEPRECATED_TAGS.keys() & {*tags})),
-    ]
+    return [f"the variable {name} is deprecated: {note}" for name, note in _DEPRECATED_VARIABLES.items() if name in names]
 
 
 class FilterModule:

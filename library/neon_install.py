@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 
+from ..module_utils.neon_releases import is_used
 from ..module_utils.neon_turns import wait_for_turn
 
 DOCUMENTATION = r"""
@@ -71,7 +72,6 @@ ARGUMENTS = {
 
 
 #: Where a process shows what it runs with.
-USES = ("cmdline", "environ", "maps")
 
 
 def is_whole(dest: Path) -> bool:
@@ -94,22 +94,6 @@ def unpack(archive: str, dest: Path) -> None:
     os.sync()  # or a power cut could leave the mark beside empty files
     Path(dest, ".complete").touch()
     os.sync()
-
-
-def is_used(path: Path, proc: Path = Path("/proc"), units: Path = Path("/etc/systemd/system")) -> bool:
-    """Whether a process runs with what is there, or a unit would start it."""
-    name = f"{path}/".encode()
-    for file in (*units.glob("*.service"), *(file for place in USES for file in proc.glob(f"[0-9]*/{place}"))):
-        try:
-            if name in file.read_bytes():
-                return True
-        except (
-            FileNotFoundError,
-            ProcessLookupError,
-            PermissionError,
-        ):  # it has ended, or is of a container that root may not see
-            continue
-    return False
 
 
 def superfluous(current: Path) -> list[Path]:

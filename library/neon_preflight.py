@@ -25,6 +25,7 @@ from ..module_utils.neon_floating_address import place
 from ..module_utils.neon_formats import is_ipv4
 from ..module_utils.neon_http import Api, ApiError, listens, node_address
 from ..module_utils.neon_majors import OF_RELEASE, removed
+from ..module_utils.neon_releases import too_old
 from ..module_utils.neon_s3 import STORE, Fault, examine, fetch, has_pages, other_cluster, read_cluster, sealed_otherwise
 from ..module_utils.neon_topology import first_process, surplus_processes
 from ..module_utils.neon_turns import begun
@@ -247,8 +248,8 @@ needrestart:
   type: str
 floating:
   description:
-    - Whether a floating address is C(installed), and whether it C(has_keepalived) of release 0.5.0.
-    - For O(floating), the C(interface), the host's own address as C(source), its C(peers), and whether it C(holds) it.
+    - Whether a floating address is C(installed).
+    - For O(floating), the C(interface), the host's own address as C(source), and its C(peers).
   returned: always
   type: dict
 resolved:
@@ -572,6 +573,7 @@ def main() -> None:
     faults = [
         *left_out,
         *misplaced,
+        *too_old(),
         *release(p["releases"], os_release),
         *taken({int(port): variable for port, variable in p["ports"].items()}),
         *(mesh_port_taken(p["mesh_port"]) if p["mesh_address"] else ()),
@@ -593,8 +595,7 @@ def main() -> None:
     chains = [path.read_text() for path in sorted(Path(p["config_dir"]).glob("endpoints-*.crt"))]
     found = {"faults": faults, "stores": stores, "busy": busy, "token_keys": keys, "chains": chains}
     found |= {"runs": any(map(OURS.fullmatch, units)), "resolved": resolve(p["peers"]), "architecture": os.uname().machine}
-    installed = Path(p["config_dir"], "floating-address")
-    found["floating"] = floating | {"installed": installed.exists(), "has_keepalived": (installed / "keepalived.conf").exists()}
+    found["floating"] = floating | {"installed": Path(p["config_dir"], "floating-address").exists()}
     found["packages"] = [name for name in ("nftables", "wireguard-tools", "wireguard-go") if installed_version(name)]
     found["configured"] = sorted(map(str, Path(p["config_dir"]).glob("*")))
     found["needrestart"] = "".join(

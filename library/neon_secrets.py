@@ -7,7 +7,6 @@ short_description: Keep generated secrets beside the inventory
 description:
   - Runs on the control node. Creates the secrets that are missing, also in check mode, and never replaces one.
   - Encrypts new secrets with the first vault password of the run. Without one it writes plain text that git ignores.
-  - Imports the secrets that releases up to 0.2.0 kept in C(.cache).
 options:
   directory:
     description: Where the secrets are.
@@ -28,17 +27,8 @@ options:
     type: list
     elements: dict
     default: []
-  clones:
-    description: More clones in whose C(.cache) to look.
-    type: list
-    elements: path
-    default: []
   create:
     description: If false, the module only looks for faults.
-    type: bool
-    default: true
-  take_over:
-    description: Whether to look into C(.cache) at all.
     type: bool
     default: true
   recovering:

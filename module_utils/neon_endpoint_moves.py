@@ -35,7 +35,7 @@ def move_endpoints(
             _wait_until_they_run(Api(api.endpoint, timeout_s=300, token=tokens.get("proxy")), running, warn)
         else:
             warn(f"Some endpoints have not left compute host {name}, so their clients will wait: do the others have room?")
-    except ApiError as error:  # also from a control plane of an earlier release, which has no temporary drain
+    except ApiError as error:
         warn(f"Compute host {name} was not drained, so its endpoints will fail over instead: {error}")
     return drained
 

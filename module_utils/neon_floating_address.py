@@ -8,7 +8,7 @@ Fault = tuple[str, str]
 
 
 def place(address: str, links: list[dict[str, Any]], peers: Mapping[str, list[str]]) -> tuple[dict[str, Any], list[Fault]]:
-    """The interface, the host's address there, those of the other proxies and whether it holds the address; or the faults.
+    """The interface, the host's address there, and those of the other proxies; or the faults.
 
     ``links``: what ``ip -json address`` prints. ``peers``: the IP addresses of each other proxy's name.
     """
@@ -35,6 +35,5 @@ def place(address: str, links: list[dict[str, Any]], peers: Mapping[str, list[st
     if outside := [name for name, found in there.items() if not found]:
         fault = f"{variable}, but the proxy {', '.join(outside)} has no address in {subnet}"
         return {}, [(fault, "set neon_address of each proxy to its address in that subnet, or use a load balancer")]
-    holds = any(entry["local"] == address for link in links for entry in link.get("addr_info", ()))
     others = sorted(found[0] for found in there.values())
-    return {"interface": interface, "source": str(source.ip), "peers": others, "holds": holds}, []
+    return {"interface": interface, "source": str(source.ip), "peers": others}, []

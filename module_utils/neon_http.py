@@ -12,9 +12,6 @@ import urllib.request
 from collections.abc import Mapping
 from typing import Any
 
-#: Releases up to 0.3.0 send no codes, and a playbook meets them during a rolling upgrade.
-_RELEASED_NO_CAPACITY = "for another running endpoint: suspend one, or add a compute host"
-
 
 class ApiError(Exception):
     """The service refused (``status`` and ``code`` say how) or could not be reached (``status`` is None)."""
@@ -107,6 +104,6 @@ def _refusal(content: bytes) -> tuple[str, str]:
     try:
         body = json.loads(content)
         message = str(body["msg"] if "msg" in body else body["message"])  # /api/v2 has another shape
-        return message, str(body.get("code") or ("NO_COMPUTE_CAPACITY" if message.endswith(_RELEASED_NO_CAPACITY) else ""))
+        return message, str(body.get("code") or "")
     except (ValueError, KeyError, TypeError):
         return content[:500].decode(errors="replace"), ""

@@ -52,23 +52,6 @@
         quiet: true
       run_once: true
 
-    - name: Look for services of a release that would keep writing to the old prefix
-      ansible.builtin.shell: |
-        for bin in $(grep -sho '/opt/neon/release-[^/]*/bin' safekeeper@*.service pageserver@*.service control_plane.service); do
-          test -x "$bin/neon-mirror" || echo "$bin"
-        done
-      args:
-        chdir: /etc/systemd/system
-      register: __earlier_releases
-      changed_when: false
-      check_mode: false
-
-    - name: Refuse services of an earlier release
-      ansible.builtin.assert:
-        that: __earlier_releases.stdout | length == 0
-        fail_msg: "{{ inventory_hostname }} runs an earlier release: first run site.yml with the old prefix and without a root key"
-        quiet: true
-
 - name: Migrate the objects and deploy the cluster on the new prefix
   ansible.builtin.import_playbook: ../site.yml
   vars:

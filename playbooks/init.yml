@@ -134,7 +134,6 @@
       neon_secrets:
         directory: "{{ __init_dest }}/.neon-secrets"
         authorities: [{directory: "{{ __init_dest }}/.neon-secrets/certificates/{{ zone }}", zone: "{{ zone }}"}]
-        take_over: false
       register: __init_secrets
       failed_when: __init_secrets is failed or __init_secrets.faults | length > 0
       when: not ansible_check_mode

@@ -17,8 +17,7 @@ REDO_OBJECTS := $(patsubst %.c,$(OBJECTS_DIR)/%.o,$(wildcard redo/*.c))
 
 all: $(OUT)/libneon_waldec.so $(OUT)/neon_redo.so neon
 
-# It depends on libneon_native.so, for which an empty library stands in at link time.  So it offers that library's functions, too:
-# services of release 0.1.0 look for them here while an upgrade is under way.
+# It depends on libneon_native.so, for which an empty library stands in at link time.
 $(OUT)/libneon_waldec.so: $(WALDEC_OBJECTS)
 	$(CC) -shared -Wl,-soname,libneon_native.so -o $(OBJECTS_DIR)/empty.so -x c /dev/null
 	$(CC) $(LDFLAGS) -Wl,-rpath,'$$ORIGIN/../native' -o $@.new $^ -Wl,--no-as-needed $(OBJECTS_DIR)/empty.so

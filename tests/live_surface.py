@@ -23,52 +23,47 @@ from neon_services.storage_broker.server import BrokerConfig, BrokerServer
 from tools.reference.flags import parser_of
 
 
-def flags(owner: str, module: str) -> Iterator[str]:
-    return _flags(owner, owner, parser_of(module))
+def flags(module: str) -> dict[str, set[str]]:
+    """The flags of a program under "", and those of each subcommand under its name."""
+    return _flags(parser_of(module))
 
 
-def _flags(owner: str, command: str, parser: argparse.ArgumentParser) -> Iterator[str]:
-    """A subcommand's flag is also listed under its own name, or another subcommand's flag would hide its removal."""
-    for flag in parser._option_string_actions.keys() - {"-h", "--help"}:
-        yield from (f"flag {owner} {flag}", f"flag {command} {flag}")
+def _flags(parser: argparse.ArgumentParser) -> dict[str, set[str]]:
+    found = {"": set(parser._option_string_actions)}
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            for name, child in action.choices.items():
-                yield from (f"subcommand {owner} {name}", f"subcommand {command} {name}")
-                yield from _flags(owner, f"{command}/{name}", child)
+            found |= {name: set().union(*_flags(child).values()) for name, child in action.choices.items()}
+    return found
 
 
-def routes() -> Iterator[str]:
-    for service, application in asyncio.run(_applications()):
-        yield from _routes(service, application)
+def routes() -> set[tuple[str, str]]:
+    """The method and the path of each route of each service. A path has ``{}`` for each parameter."""
+    return {route for application in asyncio.run(_applications()) for route in _routes(application)}
 
 
-def _routes(service: str, application: web.Application, prefix: str = "") -> Iterator[str]:
-    """A mounted application's route is also listed without its prefix, which is how the source of a release spells it."""
+def _routes(application: web.Application) -> Iterator[tuple[str, str]]:
     for resource in application.router.resources():
         if mounted := resource.get_info().get("app"):
-            yield from _routes(service, mounted, resource.canonical)
-            continue
-        path = re.sub(r"{\w+}", "{}", resource.canonical)
-        for method in {route.method for route in resource} - {"HEAD"}:
-            yield from (f"route {service} {method} {path}", f"route {service} {method} {path.removeprefix(prefix)}")
+            yield from _routes(mounted)
+        else:
+            yield from ((route.method, re.sub(r"{\w+}", "{}", resource.canonical)) for route in resource)
 
 
-async def _applications() -> list[tuple[str, web.Application]]:
+async def _applications() -> list[web.Application]:
     any_ = MagicMock()
     return [
-        ("ground", make_application()),
-        ("control_plane", make_server(any_, None)),
-        ("safekeeper", SafekeeperApi(any_, any_).application()),
-        ("pageserver", ManagementApi(any_, any_, 1, 17).application),
-        ("compute_agent", AgentApi(any_, "agent", Path()).application(None)),
-        ("compute", compute_api.ExternalApi(any_, None).application()),
-        ("compute/internal", compute_api.internal_application(any_)),
-        ("compute", await _of_follower()),
-        ("proxy", make_runner(AsyncMock(), any_, AsyncMock(), any_).app),
-        ("proxy", await _of_proxy()),
-        ("mirror", await _of_mirror()),
-        ("storage_broker", await _of_broker()),
+        make_application(),
+        make_server(any_, None),
+        SafekeeperApi(any_, any_).application(),
+        ManagementApi(any_, any_, 1, 17).application,
+        AgentApi(any_, "agent", Path()).application(None),
+        compute_api.ExternalApi(any_, None).application(),
+        compute_api.internal_application(any_),
+        await _of_follower(),
+        make_runner(AsyncMock(), any_, AsyncMock(), any_).app,
+        await _of_proxy(),
+        await _of_mirror(),
+        await _of_broker(),
     ]
 
 

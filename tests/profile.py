@@ -149,7 +149,7 @@ DEVIATIONS = [
         twin="suites",
     ),
     Deviation(
-        "story:from-0-1-0 story:from-0-2-0 story:from-0-3-0 story:from-0-4-0",
+        "story:from-0-1-0",
         _SERVERS_AND_ENDPOINT,
         "The inventory is one that the release accepted, and it had no kept sessions.",
         twin="story-from-0.7.0",

@@ -10,18 +10,7 @@
 
 #define PREFETCHED 16
 
-/* "address" and "length" name "count" pieces; "out" has room for all of them.  Release 0.2.0 calls this. */
-void
-neon_gather(const uint64_t *address, const uint32_t *length, size_t count, uint8_t *out)
-{
-	for (size_t i = 0; i < count; i++)
-	{
-		memcpy(out, (const void *) (uintptr_t) address[i], length[i]);
-		out += length[i];
-	}
-}
-
-/* The same for pieces of buffers.  False if one leaves its buffer. */
+/* Copy "count" pieces of buffers to "out", which has room for them.  False if one leaves its buffer. */
 bool
 neon_gather_from(const struct neon_buffer *buffers, size_t buffer_count, const uint64_t *buffer, const uint64_t *offset,
 				 const uint32_t *length, size_t count, uint8_t *out)

@@ -16,7 +16,6 @@ struct neon_buffer
 
 extern bool neon_gather_from(const struct neon_buffer *buffers, size_t buffer_count, const uint64_t *buffer, const uint64_t *offset,
 							 const uint32_t *length, size_t count, uint8_t *out);
-extern void neon_gather(const uint64_t *address, const uint32_t *length, size_t count, uint8_t *out);
 extern int64_t neon_number_pairs(const uint64_t *high, const uint64_t *low, size_t count, int64_t *number, int64_t *first);
 extern bool neon_order_rows(const uint64_t *high, const uint64_t *low, const uint64_t *lsn, size_t count, int64_t *order);
 

@@ -9,9 +9,7 @@ from neon_services.admin.client import Client, RequestFailed
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.net import Endpoint, parse_endpoint
-from neon_services.protocols.node_status import COMPUTE_HOST as COMPUTE_HOST
-from neon_services.protocols.node_status import PAGESERVER as PAGESERVER
-from neon_services.protocols.node_status import SAFEKEEPER as SAFEKEEPER
+from neon_services.protocols.node_status import COMPUTE_HOST, PAGESERVER, SAFEKEEPER
 
 T = TypeVar("T")
 

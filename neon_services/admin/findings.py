@@ -1,11 +1,10 @@
-"""The cluster's health: the control plane's judgement, or the same made here when there is none that gives it."""
+"""The cluster's health: the control plane's judgement, or the same judgement made here in a cluster without one."""
 
 import msgspec
 
 from neon_services.admin.client import PROBE_TIMEOUT_S, RequestFailed
 from neon_services.admin.cluster import Cluster, Node, Tenant, ask_all
 from neon_services.ground.auth import Scope
-from neon_services.protocols.health import Cause, Problem
 from neon_services.protocols.judgement import Findings, NodeReport, Placement, judge
 from neon_services.protocols.node_status import PAGESERVER, Down, NodeStatus, PageserverStatus, SafekeeperStatus, read_status
 
@@ -16,14 +15,7 @@ def findings(cluster: Cluster) -> Findings:
     """Raises RequestFailed."""
     if (found := cluster.report("/control/v1/health")) is not None:
         return msgspec.convert(found, Findings)
-    # A control plane of 0.4.0 has only texts for its own findings, and cannot list the nodes without the bucket.
-    diagnosis = cluster.report("/control/v1/diagnosis") or {"problems": [], "notes": []}
-    found = Findings() if (cluster.report("/status") or {}).get("bucket_is_silent") else _judge_here(cluster)
-    for wait in cluster.report("/control/v1/failover") or ():
-        found.of_nodes.append(Problem(Cause.FAILOVER, f"{wait['subject']} waits for its failover: {wait['reason']}"))
-    found.others += (Problem("", text) for text in diagnosis["problems"])
-    found.notes += diagnosis["notes"]
-    return found
+    return _judge_here(cluster)
 
 
 def _judge_here(cluster: Cluster) -> Findings:

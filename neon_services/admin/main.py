@@ -19,7 +19,7 @@ from neon_services.admin import completion, follow, placement, programs, repair,
 from neon_services.admin.audit import audited
 from neon_services.admin.backup import commands as backup
 from neon_services.admin.client import TOKEN_LIFE_S, Client, read_file, read_local_state
-from neon_services.admin.cluster import PAGESERVER, PATHS, SAFEKEEPER, Cluster, Node
+from neon_services.admin.cluster import PATHS, Cluster, Node
 from neon_services.admin.output import EXIT_PROBLEMS, Result, printable
 from neon_services.admin.stock_tar import rewriting
 from neon_services.ground.auth import Scope
@@ -29,6 +29,7 @@ from neon_services.ground.net import Endpoint, parse_endpoint
 from neon_services.local.processes import DEFAULT_DATA
 from neon_services.local.services import HOST
 from neon_services.protocols import shared_options
+from neon_services.protocols.node_status import PAGESERVER, SAFEKEEPER
 
 _EPILOG = """A TENANT is a tenant id, a project id or a project name. A TIMELINE is a timeline id, or PROJECT/BRANCH.
 Exit status: 0 done, 1 failed, 2 wrong usage, 3 the output lists problems."""

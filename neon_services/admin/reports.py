@@ -5,10 +5,11 @@ from pathlib import Path
 import msgspec
 
 from neon_services.admin.backup.reports import backup_status
-from neon_services.admin.cluster import PAGESERVER, PATHS, Cluster
+from neon_services.admin.cluster import PATHS, Cluster
 from neon_services.admin.findings import findings
 from neon_services.admin.output import Result
 from neon_services.protocols.judgement import Findings
+from neon_services.protocols.node_status import PAGESERVER
 
 
 def _messages(found: Findings) -> list[str]:

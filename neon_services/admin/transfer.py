@@ -8,7 +8,7 @@ from typing import IO, BinaryIO
 from urllib.parse import quote
 
 from neon_services.admin.client import RequestFailed
-from neon_services.admin.cluster import PAGESERVER, Cluster
+from neon_services.admin.cluster import Cluster
 from neon_services.admin.data_directory import unpacking
 from neon_services.admin.output import Result, printable
 from neon_services.admin.progress import Progress
@@ -19,6 +19,7 @@ from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.protocols import pgclient
+from neon_services.protocols.node_status import PAGESERVER
 from neon_services.source.consent import judge_export
 
 

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import os
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -12,7 +11,7 @@ from typing import Any
 
 from neon_services.compute_agent.compute import ComputeFailed
 from neon_services.compute_agent.directory import Trash
-from neon_services.compute_agent.endpoint import CONFIG, Endpoint
+from neon_services.compute_agent.endpoint import Endpoint
 from neon_services.compute_agent.follower import FollowerJob
 from neon_services.compute_agent.history import HistoryJobs
 from neon_services.compute_agent.installation import Installation
@@ -97,11 +96,6 @@ class Agent:
 
     async def start(self) -> None:
         """Find the endpoints of an earlier agent, and what of them still runs."""
-        for old in self._directory.iterdir():  # before endpoints had users of their own, the file was in the directory
-            file = old.with_suffix(".json")
-            if ENDPOINT_ID.fullmatch(old.name) and old.stat().st_uid == os.geteuid() and not file.exists():
-                with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-                    (old / CONFIG).rename(file)
         self._parking.forget_earlier()
         self._place.trash.empty_soon()
         names = {path.stem for path in self._directory.glob("*.json")} | self._place.launcher.endpoints()

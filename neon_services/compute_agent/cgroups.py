@@ -26,8 +26,7 @@ from pathlib import Path
 from neon_services.compute_agent import sandbox
 from neon_services.compute_agent.directory import Directory
 from neon_services.compute_agent.resources import Resources, of_cgroup
-from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES as UNIT_MEMORY_BYTES
-from neon_services.compute_agent.sizing import UNRESERVED_UNITS
+from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES, UNRESERVED_UNITS
 from neon_services.compute_agent.template import Start, Template
 from neon_services.ground.errors import ConfigError
 

@@ -261,7 +261,7 @@ class Compute:
     async def seal(self, idle_s: float) -> bool:
         """Whether it may be suspended now; see ``compute/node/keep_awake.py``. Raises ComputeFailed."""
         status, content = await self._exchange("POST", f"/seal?idle_ms={int(idle_s * 1000)}", None, REQUEST_TIMEOUT_S)
-        return status == 404 or (status, content) == (200, b"true")  # 404: it is of an earlier release, or runs a job
+        return status == 404 or (status, content) == (200, b"true")  # 404: it is of a release before 0.8.0, or runs a job
 
     async def measure(self) -> tuple[Resources, dict[str, int]]:
         """What the kernel and compute_ctl know of it, as far as they answer. That is no activity for Postgres."""
@@ -296,7 +296,7 @@ class Compute:
     async def start_pooler(self) -> bool:
         """Whether its PgBouncer runs now. Raises ComputeFailed."""
         status, _ = await self._exchange("POST", "/pooler", None, _FIND_TIMEOUT_S)
-        if status not in (200, 404, 501):  # 404: it is of an earlier release
+        if status not in (200, 501):
             raise ComputeFailed(f"compute_ctl cannot start the pooler now: status {status}")
         return status == 200
 
@@ -312,8 +312,6 @@ class Compute:
         """See ``compute/catalog/collations.py``. Raises ApiError, ComputeFailed."""
         path = f"/collations?refresh={quote(refreshed, safe='')}"
         status, content = await self._exchange("POST", path, None, 2 * CHECK_TIMEOUT_S + REQUEST_TIMEOUT_S, REPORT_BYTES_MAX)
-        if status == 404:
-            raise ApiError(422, "the endpoint was started by an earlier release: restart it")
         try:
             if status != 200:  # 412: it is stopping, and the next request wakes the endpoint again
                 raise ApiError(503 if status == 412 else 422, str(_Answer.parse(content).error))

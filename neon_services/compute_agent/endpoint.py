@@ -543,10 +543,6 @@ class Endpoint:
             return
         if (wanted.config, wanted.compute_units) != (self.file.wanted.config, self.file.wanted.compute_units) or unfinished:
             await compute.configure(file.text(self._place.settings, self._directory.path))
-        if unfinished and compute.outcomes is None:
-            log.info("%s: its compute_ctl is of an earlier release, and restarts for a change of roles or databases", self.id)
-            await self._stop()
-            return
         self._place.launcher.limit(self.id, wanted.compute_units, reserved)
         self._save(file)  # only now: what could not be applied is tried again by the next agent, too
         self._watch(compute)  # the timeout may be another

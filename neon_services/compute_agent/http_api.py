@@ -11,7 +11,6 @@ from aiohttp import web
 from neon_services import __version__
 from neon_services.compute_agent.agent import Agent
 from neon_services.compute_agent.installation import SettingsToCheck
-from neon_services.compute_agent.reach import answering
 from neon_services.compute_agent.wanted import parse_wanted
 from neon_services.compute_host.pgbouncer import NoPooler, find_pgbouncer
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
@@ -83,7 +82,6 @@ class HttpApi:
         router.add_get("/v1/status", self._status)
         router.add_get("/v1/running", self._running)
         router.add_get("/v1/problems", self._problems)
-        router.add_post("/v1/reach", self._reach)
         router.add_post("/v1/links", self._links)
         router.add_get("/v1/usage", self._usage)
         router.add_get("/v1/endpoint/{endpoint_id}/logs", self._logs)
@@ -119,10 +117,6 @@ class HttpApi:
 
     async def _problems(self, _: web.Request) -> web.Response:
         return json_response(msgspec.to_builtins(self._agent.problems()))
-
-    async def _reach(self, request: web.Request) -> web.Response:
-        addresses: list[object] = require_field(await read_json_object(request), "addresses", list)
-        return json_response({"answering": await answering(list(map(str, addresses)))})
 
     async def _links(self, request: web.Request) -> web.Response:
         return json_response(self._agent.links.answer(convert(await read_json_object(request), Question)))

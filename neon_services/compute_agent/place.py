@@ -37,7 +37,6 @@ class Place:
     reserved: dict[str, float] = field(default_factory=dict)
     parking: Parking | None = None
     metering: Metering | None = None
-    precedence: object = None  #: ignored; release 0.3.0 took it
     reach: Reach = field(default_factory=Reach)
     reclaim_port: Callable[[], bool] = bool  #: frees that of a suspended endpoint, if there is one
 

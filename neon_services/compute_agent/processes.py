@@ -9,7 +9,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO
 
-from neon_services.ground.process import WatchedProcess as WatchedProcess  # release 0.2.0 has it here
 from neon_services.ground.process import name_thread
 
 _MESSAGES_MAX, _MESSAGE_BYTES = 64, 2048  # a compute sends few; a superuser could send them without end

@@ -1,20 +1,13 @@
 """Whether this host reaches the storage that its endpoints need. One probe of each node serves all endpoints."""
 
-import asyncio
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from urllib.parse import urlsplit
 
 from neon_services.compute_agent.wanted import Wanted
 from neon_services.protocols.health import Cause, Problem
-from neon_services.protocols.links import LinkWatch, probe
+from neon_services.protocols.links import LinkWatch
 
 _SILENT_MAX_S = 7.0
-
-
-async def answering(addresses: Collection[str]) -> list[str]:
-    """Those of these ``host:port`` at which a service answers now. Control planes of release 0.4.0 ask this."""
-    found = await asyncio.gather(*map(probe, addresses))
-    return [address for address, is_there in zip(addresses, found, strict=True) if is_there]
 
 
 def _safekeepers(wanted: Wanted) -> list[str]:

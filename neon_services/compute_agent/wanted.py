@@ -194,7 +194,7 @@ class EndpointFile:
     first_port: int
     reserved_units: float = 0  #: of its minimum, while it runs
     start_settings: dict[str, str] = field(default_factory=dict)  #: those that its size gave it at its start
-    release: str = ""  #: of the agent that started it; empty before 0.5.0
+    release: str = ""  #: of the agent that started it
 
     def text(self, host: HostSettings, directory: Path) -> str:
         """compute_ctl's configuration, with this host's settings: its own win over the request's, those of the size do not."""

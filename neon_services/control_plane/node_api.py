@@ -12,10 +12,9 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.nodes.attachments import move_project, pageserver_url
-from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.client import NodeClient, NodeError, safekeeper_url
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.handover import Handover
-from neon_services.control_plane.nodes.timelines import safekeeper_url
 from neon_services.control_plane.reconcile.adoption import Adoption, adopt
 from neon_services.control_plane.reconcile.recovery import Recovery
 from neon_services.control_plane.reconcile.removal import (

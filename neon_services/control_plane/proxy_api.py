@@ -9,8 +9,8 @@ from aiohttp import web
 from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.nodes.client import NodeError
-from neon_services.control_plane.nodes.computes import CANNOT_START, HOST_IS_FULL, AgentAway, Computes, check_quota
-from neon_services.control_plane.nodes.observations import NO_PORT
+from neon_services.control_plane.nodes.computes import CANNOT_START, AgentAway, Computes, check_quota
+from neon_services.control_plane.nodes.relocation import HOST_IS_FULL
 from neon_services.control_plane.nodes.verdicts import objection_to_proxy
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
 from neon_services.control_plane.state.model import Missing, Project, Refused, State
@@ -115,7 +115,6 @@ class ProxyApi:
         except NodeError as error:
             log.warning("cold start of endpoint %s failed: %s", endpoint_id, error)
             if error.status == HOST_IS_FULL:  # the proxy passes this on, because waiting does not help
-                # playbooks of earlier releases look for "for another running endpoint"
                 message = "no compute host has capacity for another running endpoint: suspend one, or add a compute host"
                 raise ApiError(422, message, ErrorCode.NO_COMPUTE_CAPACITY) from error
             if error.status == CANNOT_START:
@@ -170,10 +169,7 @@ class ProxyApi:
         news = {"moves": moves, "again_in_s": again_in_s, "peers": peers, "access": access}
         if probes is None or not probes.witnesses.safekeepers:
             return json_response(news)
-        seen, address = (
-            probes.observe(state),
-            MACHINE + Address(request.remote or "", query_int(request, "port") or NO_PORT).netloc,
-        )
+        seen, address = probes.observe(state), MACHINE + Address(request.remote or "", query_int(request, "port") or 0).netloc
         probes.witnesses.note_proxy(address, can_serve="minority" not in request.query)
         rank = 2 if probes.witnesses.is_behind or not seen.has_any_quorum else int(self._computes.bucket_is_slow)
         return json_response(news | {"again_in_s": 0.5, "rank": rank, "objection": objection_to_proxy(seen, address)})

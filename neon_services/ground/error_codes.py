@@ -3,7 +3,6 @@
 In an HTTP answer the code is the member ``code`` beside ``msg``. An error that needs only its status has none.
 """
 
-from collections.abc import Mapping
 from enum import StrEnum
 
 
@@ -18,16 +17,3 @@ class ErrorCode(StrEnum):
     DISK_HUNG = "DISK_HUNG"  #: the service's disk completes no write, so it answers every request with this error
     HOST_NOT_REACHED = "HOST_NOT_REACHED"  #: this control plane cannot reach a compute host that works; another one may
     NOT_RUNNING = "NOT_RUNNING"  #: the endpoint is suspended, and the request did not permit a start
-
-
-#: Releases up to 0.3.0 send no codes, and are peers during a rolling upgrade. These are their texts, which cannot change.
-_RELEASED_ENDINGS = {
-    "was not found on this pageserver": ErrorCode.TENANT_NOT_ATTACHED,
-    "moments of this project are being read: try again when one is idle": ErrorCode.TOO_MANY_PAST_READS,
-}
-
-
-def code_of(body: Mapping[str, object]) -> str:
-    """The code in the body of a peer's error, or the one that its release would send today; else empty."""
-    message = str(body.get("msg"))
-    return str(body.get("code") or next((code for ending, code in _RELEASED_ENDINGS.items() if message.endswith(ending)), ""))

@@ -10,7 +10,6 @@ The running pageserver keeps the result, for its status and the API's /cluster.
 
 import argparse
 import hashlib
-import json
 import logging
 import os
 import random
@@ -130,13 +129,6 @@ def free_port() -> int:
     with socket.socket() as found:
         found.bind((HOST, 0))
         return int(found.getsockname()[1])
-
-
-def toml(value: Any) -> str:
-    """A value as TOML writes it. Unused here, but release 0.2.0 offered it."""
-    if isinstance(value, dict):
-        return "{ " + ", ".join(f"{json.dumps(key)} = {toml(item)}" for key, item in value.items()) + " }"
-    return json.dumps(value)
 
 
 def start_second(settings: dict[str, Any], directory: Path, token: str | None) -> tuple[Process, Pageserver]:

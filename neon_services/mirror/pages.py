@@ -12,9 +12,9 @@ from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import layer_key
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.remote.index_part import IndexPart, load_index, self_contained, written_generations
+from neon_services.pageserver.remote.index_part import DELETED, IndexPart, load_index, self_contained, written_generations
 from neon_services.pageserver.remote.restore import is_intact
-from neon_services.pageserver.remote.takeover import CLAIM, DELETED
+from neon_services.pageserver.remote.takeover import CLAIM
 
 _AT_ONCE = 2  # of one project, so that a large one leaves room for others
 

@@ -1,7 +1,7 @@
 """Polling for differences: a node lists only the entries that have changed since its caller's cursor.
 
 The caller passes the ``cursor`` of the last answer as the query parameter ``since``. An answer with ``is_partial`` adds to what
-the caller has; any other replaces it. A node answers in full after a removal or a restart, and always before 0.4.0.
+the caller has; any other replaces it. A node answers in full after a removal or a restart.
 """
 
 import itertools

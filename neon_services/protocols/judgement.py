@@ -63,7 +63,7 @@ class NodeRow(Struct):
 class Findings:
     """What ``neon-admin status`` and ``nodes``, ``GET /cluster`` and the alerts show."""
 
-    #: ``GET /control/v1/diagnosis`` omits these, because the neon-admin of 0.4.0 finds them by itself.
+    #: Nodes that are down, full or lack data, and failovers that wait. ``GET /control/v1/diagnosis`` omits these.
     of_nodes: list[Problem] = field(default_factory=list)
     others: list[Problem] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  #: facts that are no problems

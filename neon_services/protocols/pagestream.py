@@ -99,12 +99,6 @@ def page_responses(requests: np.ndarray, version: int) -> tuple[npt.NDArray[np.u
     return messages, messages[:, -PAGE_SIZE:]
 
 
-def page_response(request: bytes, page: bytes, version: int) -> bytes:
-    """The answer to one encoded GetPage request, as a CopyData message."""
-    echo = b"" if version == V2 else request[1:]
-    return copy_data_header(1 + len(echo) + PAGE_SIZE) + b"\x66" + echo + page
-
-
 def response_prefix(request: Request, version: int) -> bytes:
     """What comes before the payload of the answer to a request."""
     tag = _RESPONSE_TAGS[request.tag]

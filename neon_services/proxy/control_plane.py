@@ -20,7 +20,7 @@ import aiohttp
 import msgspec
 
 from neon_services.ground.auth import TokenSource
-from neon_services.ground.error_codes import ErrorCode, code_of
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.net import parse_host_port
 from neon_services.proxy import refusals
@@ -208,7 +208,7 @@ class ControlPlane:
                     f"{url}/moves", params=query, headers=self._headers(), timeout=timeout, allow_redirects=False
                 ) as answer:
                     content = await answer.read()
-                # one of an earlier release does not know the question
+                # upstream's control plane does not know the question
                 news = msgspec.json.decode(content, type=_News) if answer.status == 200 else _News({}, _NO_NEWS_S)
                 self._news[url], self._misses[url] = news, 0
                 self._has_news.set()
@@ -388,4 +388,4 @@ def _judge(request: str, endpoint: str, status: int, text: str) -> dict[str, Any
         raise NotNow(message or f"status {status}")
     if status in (401, 403):  # ours to mend, not the client's
         log.error("the control plane refuses this proxy's token: status %d: %s", status, message)
-    raise refusals.from_control_plane(status, message, code_of(body) if isinstance(body, dict) else "")
+    raise refusals.from_control_plane(status, message, str(body.get("code") or "") if isinstance(body, dict) else "")

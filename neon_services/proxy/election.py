@@ -131,7 +131,7 @@ class Election:
             try:
                 async with session.get(url + ROUTE, timeout=timeout, allow_redirects=False) as answer:
                     content = await answer.read()
-                # A proxy of an earlier release does not know the question.
+                # A proxy that is still without a floating address has no such route.
                 report = Report() if answer.status == 404 else msgspec.json.decode(content, type=Report)
                 peer.report, peer.reacted_at, peer.silent_s = report, asked_at, 0
             except (aiohttp.ClientError, OSError, ValueError) as error:

@@ -17,8 +17,8 @@ from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import layer_key, timeline_prefix, timelines_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.maintenance.describe_loss import describe
-from neon_services.pageserver.remote.index_part import IndexPart, load_index, written_generations
-from neon_services.pageserver.remote.takeover import DELETED, read_newest
+from neon_services.pageserver.remote.index_part import DELETED, IndexPart, load_index, written_generations
+from neon_services.pageserver.remote.takeover import read_newest
 from neon_services.storage_scrubber.findings import Damage, Findings
 
 _PARALLEL_LAYERS = 8

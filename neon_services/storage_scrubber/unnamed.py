@@ -27,8 +27,8 @@ from neon_services.pageserver.layers.remote_layout import (
     timelines_prefix,
 )
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.remote.index_part import load_index
-from neon_services.pageserver.remote.takeover import CLAIM, DELETED
+from neon_services.pageserver.remote.index_part import DELETED, load_index
+from neon_services.pageserver.remote.takeover import CLAIM
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,7 +34,6 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
     bootstrap_lsn: str = ""
     reconnect_timeout_ms: Annotated[int, Meta(ge=10, le=600_000)] = 1000
     connect_timeout_ms: Annotated[int, Meta(ge=100, le=600_000)] = 10_000
-    lazy_ms: Annotated[int, Meta(ge=0, le=1000)] | None = None  # accepted and ignored
     pipeline_after_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = PIPELINE_AFTER_MS
     ring_mb: Annotated[int, Meta(ge=8, le=4096)] = 32
     safekeeper_conninfo_options: str = ""
@@ -58,8 +57,6 @@ class WalProposerConfig:
     #: Pause between attempts, heartbeat interval and tick; and how long a safekeeper may be silent.
     reconnect_timeout_s: float
     connect_timeout_s: float
-    #: Ignored: releases up to 0.3.0 sent WAL to one member so much later.
-    lazy_s: float
     ring_bytes: int
     #: Where the local Postgres looks how far pageservers are.
     positions_file: Path | None = None
@@ -137,7 +134,6 @@ def parse_config(value: Any) -> WalProposerConfig:
         bootstrap_lsn=bootstrap_lsn,
         reconnect_timeout_s=given.reconnect_timeout_ms / 1000,
         connect_timeout_s=given.connect_timeout_ms / 1000,
-        lazy_s=0.0,
         ring_bytes=given.ring_mb << 20,
         positions_file=Path(given.positions_file) if given.positions_file else None,
         term_file=Path(given.term_file) if given.term_file else None,

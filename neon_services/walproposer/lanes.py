@@ -92,10 +92,7 @@ class ProposerLanes:
         *,
         broadcast_s: float,
         reserve_bytes: int,
-        lazy_s: float = 0,
-        lazy_bytes: int = 0,
     ) -> None:
-        """``lazy_s`` and ``lazy_bytes`` are ignored; release 0.3.0 took them."""
         compiled = library()
         self._owner = owner
         self._reserve_bytes = reserve_bytes

@@ -78,8 +78,7 @@ class Judge:
         project_id = compute.spec["project_id"]
         rightful = _host_of(self.state.projects[project_id])
         self._world.trace("%s is elected on %s", compute.name, compute.host.name)
-        may_be_late = compute.spec.get("follow") and compute.host.name in self._scenario.old_agents  # they obey late orders
-        if compute.host.name != rightful and not may_be_late and self._world.clock.now > self._moved_at[project_id] + 3:
+        if compute.host.name != rightful and self._world.clock.now > self._moved_at[project_id] + 3:
             self._world.fail("no start fences its successor", "%s belongs on %s", compute.name, rightful)
 
     def check_readiness(self) -> None:

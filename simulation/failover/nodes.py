@@ -23,10 +23,8 @@ _DISK_HUNG_AFTER_S, _BUCKET_MISSED_AFTER_S, _TROUBLE_AFTER_S = 17.0, 7.0, 9.0
 
 
 class Service:
-    """``is_old``: it is of release 0.4.0, and answers no newer question."""
-
     def __init__(self, world: "World", host: Host, ports: tuple[int, ...]) -> None:
-        self.world, self.host, self._ports, self.is_old = world, host, ports, False
+        self.world, self.host, self._ports = world, host, ports
         self.start()
 
     def start(self) -> None:
@@ -46,7 +44,7 @@ class Service:
     async def _serve(self, request: Request) -> Any:
         if self.world.clock.now > self.world.hung_disks.get(self.host.name, 1e9) + _DISK_HUNG_AFTER_S:
             raise ApiError(503, "the disk has completed no write", "DISK_HUNG")
-        if request.path == ["v1", "links"] and not self.is_old:
+        if request.path == ["v1", "links"]:
             return msgspec.json.encode(self.watch.answer(msgspec.convert(request.body, links.Question)))
         return await self.handle(request.method, request.path[1:], request.body)
 
@@ -75,7 +73,7 @@ class Pageserver(Service):
             case "GET", ["status"]:
                 is_missed = not self._has_bucket() and self.world.clock.now > self._bucket_read_at + _BUCKET_MISSED_AFTER_S
                 return {"problems": [{"cause": "bucket", "message": "reads wait"}]} if is_missed and self.tenants else {}
-            case "POST", ["check_bucket"] if not self.is_old:
+            case "POST", ["check_bucket"]:
                 if not self._has_bucket():
                     await asyncio.sleep(1.5)
                     raise ApiError(503, "the bucket does not answer")
@@ -183,14 +181,11 @@ class Agent(Service):
                 return {"ports": ports, "standbys": standbys, "troubles": self._troubles(), "clock": self.world.clock.now}
             case "GET", ["status"]:
                 return {"id": self.host.name, "running": len(running), "max_running": 100}
-            case "POST", ["reach"]:
-                answers = await asyncio.gather(*map(links.probe, body["addresses"]))
-                return {"answering": [address for address, answer in zip(body["addresses"], answers, strict=True) if answer]}
             case "GET", ["endpoint"]:
                 return {"endpoints": list(map(self._describe, self.computes.values()))}
             case "GET", ["endpoint", name] if name in self.computes:
                 return self._describe(self.computes[name])
-            case ("PUT", _) | ("POST", [_, _, "follow"]) if self._is_late(body, method):
+            case ("PUT", _) | ("POST", [_, _, "follow"]) if self._is_late(body):
                 raise ApiError(408, "the request is late")
             case "PUT", ["endpoint", name]:
                 return self._describe(await self._wake(name, body))
@@ -205,8 +200,8 @@ class Agent(Service):
                 return None
         raise ApiError(404, "not found")
 
-    def _is_late(self, body: Any, method: str) -> bool:
-        return (method == "PUT" or not self.is_old) and self.world.clock.now > float(body.get("sent_at", 1e9)) + 2
+    def _is_late(self, body: Any) -> bool:
+        return self.world.clock.now > float(body.get("sent_at", 1e9)) + 2
 
     def _describe(self, compute: Compute) -> dict[str, Any]:
         spec = {name: compute.spec[name] for name in ("project_id", "timeline_id", "pageserver_connstring")}
@@ -216,7 +211,7 @@ class Agent(Service):
     async def _wake(self, name: str, body: Any) -> Compute:
         spec, compute = body["config"]["spec"], self.computes.get(name)
         changes_role = compute is not None and compute.is_standby != bool(spec.get("standby"))
-        if body.get("only_if_running") and not self.is_old and (compute is None or not compute.runs or changes_role):
+        if body.get("only_if_running") and (compute is None or not compute.runs or changes_role):
             raise ApiError(503, "it does not run", "NOT_RUNNING")
         if compute is not None and changes_role:
             if spec["moves"] < compute.spec["moves"]:

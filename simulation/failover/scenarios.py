@@ -18,8 +18,6 @@ class Scenario:
     victim: str = ""  #: of a kind that strikes one host
     lasts_s: float = 40
     healed_s: float = 20  #: for how long it is watched afterwards
-    old_agents: frozenset[str] = frozenset()
-    old_safekeepers: frozenset[str] = frozenset()
     restarts: bool = False  #: meanwhile the services are upgraded, one after the other
     clock_jumps: dict[str, float] = field(default_factory=dict)
     compute_hosts: int = 0  #: 0 for all
@@ -74,12 +72,8 @@ def scenario_of(seed: int, rng: random.Random) -> Scenario:
                 dropped,
                 clock_jumps={host: rng.choice((-1, 1)) * rng.choice((30, 900, 86400)) for host in sorted(_some(rng, hosts))},
             )
-        case "upgrade":  # site.yml upgrades the safekeepers first, then the control planes, and later the agents
-            dropped = rng.choice((isolated(victim, hosts), one_link, frozenset[tuple[str, str]]()))
-            old_safekeepers = _some(rng, hosts) if rng.random() < 0.3 else frozenset()
-            return Scenario(
-                kind, hosts, dropped, old_agents=_some(rng, hosts), old_safekeepers=old_safekeepers, restarts=not dropped
-            )
+        case "upgrade":
+            return Scenario(kind, hosts, restarts=True)
         case "few":  # not every host runs every service
             hosts, dropped = _hosts(3), _drawn_links(rng, _hosts(3))
             return Scenario(kind, hosts, dropped, compute_hosts=rng.choice((2, 3)), control_planes=rng.choice((1, 2, 3)))

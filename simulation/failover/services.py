@@ -12,7 +12,8 @@ from neon_services.control_plane.nodes.client import NodeClient, Tokens
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.heartbeats import NodeWatch
 from neon_services.control_plane.nodes.memberships import Memberships
-from neon_services.control_plane.nodes.probes import Patience, Probes
+from neon_services.control_plane.nodes.observations import Patience
+from neon_services.control_plane.nodes.probes import Probes
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.proxy_api import ProxyApi
 from neon_services.control_plane.reconcile.failover import Failover

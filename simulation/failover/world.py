@@ -147,12 +147,6 @@ class World(Schedule):
         host.loop.create_task(work).add_done_callback(check)
 
     def _start(self) -> None:
-        for service in (
-            *map(self.agents.get, self.scenario.old_agents),
-            *map(self.safekeepers.get, self.scenario.old_safekeepers),
-        ):
-            assert service is not None
-            service.is_old = True
         self._log = self.bucket.reader = ControlLog(BucketClient(self.bucket, self._observer.loop), writer="operator")
         self._log.listeners.add(lambda: self.judge.decided(self._log.state, self._log.recent[-1][1]["by"]))
         self._spawn(self._observer, self._observe(), "the observer")
@@ -287,7 +281,6 @@ class World(Schedule):
         for service in (*self.safekeepers.values(), *self.agents.values()):
             service.stop()
             await asyncio.sleep(self.random.uniform(1, 3))
-            service.is_old = False
             service.start()
             await asyncio.sleep(1)
 

@@ -17,8 +17,8 @@ from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import layer_key, parse_index_generation
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.remote.index_part import IndexPart, lists_named
-from neon_services.pageserver.remote.takeover import CLAIM, DELETED
+from neon_services.pageserver.remote.index_part import DELETED, IndexPart, lists_named
+from neon_services.pageserver.remote.takeover import CLAIM
 from simulation.bucket import Bucket, BucketFaults
 from simulation.loop import Clock
 

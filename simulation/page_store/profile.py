@@ -100,7 +100,6 @@ class Stats:
     records: int = 0
     reads: int = 0
     values: int = 0
-    at_once: int = 0  #: always 0; release 0.3.0 counted reads that needed no waiting
     reads_failed: int = 0
     scans: int = 0
     branches: int = 0

@@ -211,7 +211,7 @@ SHARDS = {
     ),
     "manual": Shard(
         "admin/ local/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
-        " tools/ tests/integration/operator/ tests/manual/ tests/benchmarks/ tests/public_surface.txt tests/unit/test_"
+        " tools/ tests/integration/operator/ tests/manual/ tests/benchmarks/ tests/unit/test_"
         " tests/flaky/ tests/container/ Dockerfile .dockerignore compose.yaml .python-version",
         [
             *_split("operator", "admin lab"),
@@ -328,7 +328,7 @@ SHARDS = {
         "roles/neon_services/ roles/postgres/ playbooks/update_postgres.yml */neon_artifact */neon_libraries */neon_install"
         " */neon_service */neon_sources tests/releases.py docs/operate/upgrade",
         "released upgrade postgres pgbench sessions majors debian",
-        "from-0.7.0 from-0.1.0 from-0.2.0 from-0.3.0 from-0.4.0 from-0.5.0 from-0.6.0 sessions majors debian",
+        "from-0.7.0 from-0.1.0 from-0.6.0 sessions majors debian",
     ),
     "disasters": _stories(
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"

@@ -4,9 +4,6 @@ The parts ``link-states`` and ``link-schedules`` of the shards run all states of
 """
 
 import itertools
-import shutil
-import subprocess
-import sys
 import time
 
 import pytest
@@ -18,19 +15,11 @@ from simulation.checker import InvariantViolation
 from simulation.failover.scenarios import ENUMERATED, KINDS, Scenario, isolated
 from simulation.failover.world import World
 from tests import seeds
-from tests.releases import RELEASES, REPOSITORY, released_tree
 
 FIRST = ENUMERATED + (seeds.requested() or 0)
 ONE_WAY, ISOLATED = 0b1, 0b10111  # seeds: host1 cannot send to host2; host1 has only the bucket
 HOSTS = ["host1", "host2", "host3"]
 ALONE_WITH_THE_CONTROL_PLANE = Scenario("few", HOSTS, isolated("host3", HOSTS), control_planes=1)
-WITHOUT_ADDRESS = """
-class Address:
-    def __init__(self, world): pass
-    async def elect(self, proxy): pass
-    def wait_for_holder(self): pass
-    def check(self, begin): return 0
-"""
 
 
 @pytest.mark.long
@@ -61,23 +50,6 @@ def test_an_isolated_host_moves_nothing_and_its_proxy_is_not_ready():
 @pytest.mark.long
 def test_a_host_that_is_cut_off_with_the_only_control_plane_does_not_take_the_address():
     assert World(0, scenario=ALONE_WITH_THE_CONTROL_PLANE).run().address_moves == 0
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("seed", [ONE_WAY, ISOLATED])
-def test_release_0_4_0_fails(tmp_path, seed):
-    """Its nodes get the witness, which its control planes do not ask. It has no floating address."""
-    shutil.copytree(released_tree(RELEASES["0.4.0"]) / "neon_services", tmp_path / "neon_services")
-    for module in ("neon_services/protocols/links.py", "neon_services/ground/linux.py"):  # the simulation imports them
-        shutil.copy(REPOSITORY / module, tmp_path / module)
-    shutil.copytree(REPOSITORY / "simulation", tmp_path / "simulation")
-    (tmp_path / "simulation/failover/address.py").write_text(WITHOUT_ADDRESS)
-    argv = [sys.executable, "-m", "simulation.failover", str(seed)]
-    done = subprocess.run(argv, cwd=tmp_path, text=True, capture_output=True, check=False)
-    trace, _, violation = done.stdout.rpartition("VIOLATION")
-    print(violation)
-    assert "the fault begins" in trace and "unforeseen" not in violation, done.stderr
-    assert trace.count("moves the endpoint") > 6 or "no start fences its successor" in violation
 
 
 @pytest.mark.long

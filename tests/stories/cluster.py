@@ -152,8 +152,6 @@ class Cluster:
         packages = [f"postgresql-{RELEASES[self.suite][0]}", "wireguard-tools", "wireguard-go", *also.split(",")]
         if self.suite != "bookworm":
             packages.append("pgbouncer")
-        if profile.FLOATING_ADDRESS not in self._without:
-            packages.append("keepalived")  # for release 0.5.0
         return ["--suite", self.suite, "--mirror", ",".join(dict.fromkeys(filter(None, packages)))]
 
     def play(self, playbook: str, *options: str, fails_with: str = "") -> str:

@@ -1,9 +1,8 @@
-"""A cluster of each released commit is upgraded to the working tree under load."""
+"""Clusters of released commits are upgraded to the working tree under load."""
 
 import copy
 import json
 import re
-import shutil
 from functools import partial
 from pathlib import Path
 
@@ -11,7 +10,6 @@ from tests.releases import RELEASES, released_tree
 from tests.stories.cluster import REPOSITORY, Cluster, Failed, Groups, Log, say
 from tests.stories.deployed import start_deployed
 from tests.stories.layouts import EVERY_SERVICE, ONE_PROXY
-from tests.stories.secrets import certificate
 
 _TENANT, _MAIN, _BRANCH = "a1" * 16, "b2" * 16, "c3" * 16
 _PASSWORD = "not-a-secret"
@@ -28,7 +26,7 @@ _DIGEST = "SELECT count(*), md5(string_agg(n || body, '' ORDER BY n, body)) FROM
 
 
 def from_0_1_0() -> None:
-    """Without a control plane, a mesh or tokens: the inventory lists tenants and computes."""
+    """Without a control plane, a mesh or tokens: the inventory lists tenants and computes. It goes through 0.7.0."""
     with Cluster("from-0-1-0", copy.deepcopy(_FIRST_GROUPS)) as cluster:
         timelines = [{"id": _MAIN, "pg_version": 15}]
         cluster.variables = {
@@ -49,18 +47,18 @@ def from_0_1_0() -> None:
         branch = cluster.home / "branch"
         branch.write_text(_compute_uri(cluster, "one"))
         with cluster.clients() as log:
-            cluster.clone = REPOSITORY
-            said = " ".join(cluster.play("site.yml", fails_with="Nothing was changed").split())
-            for refusal in ("mesh_network is not set", "cluster_token_secret is not set"):
-                if refusal not in said:
-                    raise Failed(f"preflight did not say that {refusal}")
+            running = cluster.processes()
+            _expect_refusal(cluster, "still runs release 0.1.0", "deploy release 0.7.0")
+            if cluster.processes() != running:
+                raise Failed("the refused run has restarted a service")
+            cluster.clone = released_tree(RELEASES["0.7.0"])
+            cluster.play("site.yml")
+            _expect_refusal(cluster, "mesh_network is not set", "cluster_token_secret is not set")
             cluster.variables |= {"mesh_network": "", "cluster_tokens": False}
             if "compute_mode is deprecated" not in " ".join(_upgrade(cluster, branch, log).split()):
                 raise Failed("the upgrade did not warn that compute_mode is deprecated")
             if "reject\n" not in cluster.lab("exec", "one", "--", "nft", "list", "table", "inet", "neon"):
                 raise Failed("the upgrade has opened the host's other ports")
-            if "the tag neon_services is deprecated" not in cluster.play("site.yml", "--tags", "neon_services,firewall_run"):
-                raise Failed("a run with tags of 0.1.0 has no deprecation note")
             _expect_status(cluster, 200)
             cluster.variables |= {"cluster_token_secret": "5" * 64, "cluster_tokens": True}
             cluster.play("site.yml")
@@ -71,27 +69,18 @@ def from_0_1_0() -> None:
         log.judge(cluster)
 
 
-def from_0_2_0() -> None:
-    """With a control plane, a proxy, a mesh and tokens."""
-    with Cluster("from-0-2-0", ONE_PROXY) as cluster:
-        # As if the inventory were in the old clone, whose .cache gets the private CA.
-        secrets = released_tree(RELEASES["0.2.0"]) / "inventory/mine/.neon-secrets"
-        shutil.rmtree(secrets, ignore_errors=True)
-        del cluster.variables["endpoint_certificate_dir"]
-        cluster.variables["cluster_secrets_dir"] = str(secrets)
-        _deploy(cluster, "0.2.0")
-        shown = certificate(cluster)
-        _upgrade_projects(cluster)
-        if certificate(cluster) != shown or not (secrets / "certificates/db.test/ca-private.key").exists():
-            raise Failed("the upgrade has not taken over the private CA")
-
-
-def from_release(version: str, groups: Groups = ONE_PROXY) -> None:
-    """0.3.0 or later."""
-    with Cluster(f"from-{version.replace('.', '-')}", groups) as cluster:
+def from_release(version: str) -> None:
+    with Cluster(f"from-{version.replace('.', '-')}", EVERY_SERVICE) as cluster:
         cluster.clone = released_tree(RELEASES[version])
         start_deployed(cluster)
         _upgrade_projects(cluster)
+
+
+def _expect_refusal(cluster: Cluster, *refusals: str) -> None:
+    cluster.clone = REPOSITORY
+    said = " ".join(cluster.play("site.yml", fails_with="Nothing was changed").split())
+    if missing := [refusal for refusal in refusals if refusal not in said]:
+        raise Failed(f"preflight did not say {missing}")
 
 
 def _upgrade_projects(cluster: Cluster) -> None:
@@ -170,10 +159,6 @@ def _expect_status(cluster: Cluster, status: int) -> None:
 
 PARTS = {
     "from-0.1.0": from_0_1_0,
-    "from-0.2.0": from_0_2_0,
-    "from-0.3.0": partial(from_release, "0.3.0"),
-    "from-0.4.0": partial(from_release, "0.4.0"),
-    "from-0.5.0": partial(from_release, "0.5.0", EVERY_SERVICE),
-    "from-0.6.0": partial(from_release, "0.6.0", EVERY_SERVICE),
-    "from-0.7.0": partial(from_release, "0.7.0", EVERY_SERVICE),
+    "from-0.6.0": partial(from_release, "0.6.0"),
+    "from-0.7.0": partial(from_release, "0.7.0"),
 }

@@ -98,7 +98,7 @@ def test_every_file_that_turns_a_default_of_postgres_off_is_listed():
     [
         ("differential-seeds", profile.AUTOVACUUM),
         ("story-backups", profile.MESH),
-        ("story-from-0.4.0", profile.STANDBY),
+        ("story-from-0.1.0", profile.STANDBY),
         ("suites-15", profile.DEBIAN_13),
         ("suites-16", profile.JIT),
     ],

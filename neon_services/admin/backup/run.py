@@ -98,7 +98,7 @@ class Run:
         if tenant.deleted:
             raise ConfigError(f"the project of {name!r} is deleted: recover it, or end its backup")
         if not timeline.branch_id:
-            raise ConfigError(f"{name!r} is not a branch, or the control plane is of an earlier release")
+            raise ConfigError(f"{name!r} is not a branch")
         return tenant, timeline
 
     def _copy_branch(self, name: str, tenants: list[Tenant], nodes: list[Node]) -> None:

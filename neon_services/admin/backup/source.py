@@ -8,10 +8,11 @@ from typing import Any, TypeVar
 
 from neon_services.admin.backup.catalog import Base
 from neon_services.admin.client import Client, RequestFailed
-from neon_services.admin.cluster import PAGESERVER, SAFEKEEPER, Node, Tenant, Timeline, ask_all
+from neon_services.admin.cluster import Node, Tenant, Timeline, ask_all
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
+from neon_services.protocols.node_status import PAGESERVER, SAFEKEEPER
 from neon_services.wal.control_data import ControlFile
 
 T = TypeVar("T")

@@ -40,9 +40,6 @@ from neon_services.compute.node.hang_watch import Progress
 from neon_services.compute.node.keep_awake import KeepAwake
 from neon_services.compute.node.pooler import Pooler
 from neon_services.compute.node.postgres_process import PostgresProcess, server_version
-from neon_services.compute.node.watches import DISK_POLL_S as DISK_POLL_S
-from neon_services.compute.node.watches import LEASE_MARGIN_S as LEASE_MARGIN_S
-from neon_services.compute.node.watches import LEASE_RETRY_S as LEASE_RETRY_S
 from neon_services.compute.node.watches import Watches
 from neon_services.compute.postgres_conf import (
     SUPERUSER,

@@ -7,9 +7,9 @@ from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.access.organization import OPERATOR, OPERATOR_ID, email_of
-from neon_services.control_plane.api.authorization import CALLER, default_branch, require_use
+from neon_services.control_plane.api.authorization import CALLER, STATE, default_branch, require_use
 from neon_services.control_plane.api.catalog import reveal
-from neon_services.control_plane.api.middleware import STATE, Handler
+from neon_services.control_plane.api.middleware import Handler
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.catalogs import DEFAULT_DATABASE
 from neon_services.control_plane.state.model import Refused

@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 
 from aiohttp import web
 
-from neon_services.control_plane.state.model import ApiKey, Refused, State
-from neon_services.control_plane.state.people import User
+from neon_services.control_plane.state.model import Refused, State
+from neon_services.control_plane.state.people import ApiKey, User
 from neon_services.control_plane.state.rights import Caller, all_keys, caller_of
 from neon_services.control_plane.state.secrets import api_key_hash
 from neon_services.protocols.development import CLEARTEXT_HEADER

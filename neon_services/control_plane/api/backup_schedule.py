@@ -12,8 +12,9 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
+from neon_services.control_plane.api.authorization import STATE
 from neon_services.control_plane.api.copies import Point
-from neon_services.control_plane.api.middleware import STATE, read_body
+from neon_services.control_plane.api.middleware import read_body
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.snapshots import add_snapshot
 from neon_services.control_plane.reconcile.jobs import Jobs

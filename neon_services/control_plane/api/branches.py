@@ -11,13 +11,12 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.authorization import CALLER, default_branch, project_of, require, require_use
+from neon_services.control_plane.api.authorization import CALLER, STATE, default_branch, project_of, require, require_use
 from neon_services.control_plane.api.catalog import check_name, may_know
 from neon_services.control_plane.api.copies import Point, branch_off, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, EndpointWish, add_endpoint
 from neon_services.control_plane.api.follow.source_lag import catch_up, verified, whole_state, with_lag
 from neon_services.control_plane.api.middleware import (
-    STATE,
     format_time,
     page_query,
     query_flag,

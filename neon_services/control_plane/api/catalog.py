@@ -8,9 +8,9 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.authorization import CALLER, is_read_only, project_of
+from neon_services.control_plane.api.authorization import CALLER, STATE, is_read_only, project_of
 from neon_services.control_plane.api.catalog_work import change_catalog, with_own_password
-from neon_services.control_plane.api.middleware import STATE, read_body
+from neon_services.control_plane.api.middleware import read_body
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.catalogs import SYSTEM_DATABASES, SYSTEM_ROLES, Catalog
 from neon_services.control_plane.state.model import Branch, CatalogChange, Database, Refused, Role

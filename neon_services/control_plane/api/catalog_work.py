@@ -13,7 +13,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from neon_services.control_plane.api.services import SETTLE_S, Services, add_operation
-from neon_services.control_plane.reconcile.removal import ensure_endpoint, remove_endpoint
+from neon_services.control_plane.state.endpoints import ensure_endpoint, remove_endpoint
 from neon_services.control_plane.state.model import CatalogChange, Endpoint, Refused, Role, State
 from neon_services.control_plane.state.passwords import recorded_roles, with_new_password
 from neon_services.ground.errors import NeonError

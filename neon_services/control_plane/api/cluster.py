@@ -6,7 +6,8 @@ from typing import Annotated, TypedDict
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.middleware import STATE, format_time
+from neon_services.control_plane.api.authorization import STATE
+from neon_services.control_plane.api.middleware import format_time
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.overview import NodeHealth, NodeScheduling, survey
 from neon_services.control_plane.state.draining import set_draining

@@ -5,7 +5,8 @@ from typing import Annotated, Any
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api.middleware import STATE, read_body
+from neon_services.control_plane.api.authorization import STATE
+from neon_services.control_plane.api.middleware import read_body
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.openapi import route

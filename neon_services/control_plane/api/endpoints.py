@@ -8,16 +8,17 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.authorization import CALLER, default_branch, require_use
+from neon_services.control_plane.api.authorization import CALLER, STATE, default_branch, require_use
 from neon_services.control_plane.api.catalog import check_name
-from neon_services.control_plane.api.middleware import STATE, read_body
+from neon_services.control_plane.api.middleware import read_body
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import EndpointSettings, apply_settings, defaults_of
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import check_can_start, check_quota
-from neon_services.control_plane.reconcile.removal import check_unprotected, delete_endpoint, remove_endpoint
+from neon_services.control_plane.reconcile.removal import check_unprotected, delete_endpoint
 from neon_services.control_plane.state.configuration import keep_settings
+from neon_services.control_plane.state.endpoints import remove_endpoint
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.limits import UNITS_MIN
 from neon_services.control_plane.state.log import Undecided

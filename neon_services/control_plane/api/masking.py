@@ -6,9 +6,9 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.authorization import default_branch, project_of
+from neon_services.control_plane.api.authorization import STATE, default_branch, project_of
 from neon_services.control_plane.api.branches import BranchHandlers, CreatedBranch, NewBranchBody
-from neon_services.control_plane.api.middleware import STATE, format_time, read_body
+from neon_services.control_plane.api.middleware import format_time, read_body
 from neon_services.control_plane.api.row_history import history_jobs
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Project, Refused, State

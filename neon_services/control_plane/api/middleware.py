@@ -16,15 +16,14 @@ from aiohttp import web
 
 from neon_services.control_plane.api.auditing import BODY, Auditing, only_looks, reveals
 from neon_services.control_plane.api.authentication import identify
-from neon_services.control_plane.api.authorization import CALLER, authorize
-from neon_services.control_plane.api.authorization import STATE as STATE
+from neon_services.control_plane.api.authorization import CALLER, STATE, authorize
 from neon_services.control_plane.api.typos import misspelled
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.relocation import HOST_IS_FULL
 from neon_services.control_plane.state.audit_log import Event
 from neon_services.control_plane.state.log import ControlLog, Undecided
-from neon_services.control_plane.state.model import ApiKey, Missing, Refused, State
+from neon_services.control_plane.state.model import Missing, Refused, State
 from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.http import json_response
@@ -37,8 +36,6 @@ log = logging.getLogger(__name__)
 B = TypeVar("B", bound=msgspec.Struct)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
-#: For programs of release 0.3.0, so only set for the kinds of key that it had. Handlers read ``CALLER``.
-API_KEY: web.RequestKey[ApiKey] = web.RequestKey("api_key", ApiKey)
 _IS_ADMITTED: web.RequestKey[bool] = web.RequestKey("is_admitted", bool)
 _EVENT: web.RequestKey[Event] = web.RequestKey("audit_event", Event)
 _IS_CACHED: web.RequestKey[bool] = web.RequestKey("state_is_cached", bool)
@@ -84,8 +81,6 @@ class Access:
         if self._auditing and _EVENT in request:
             self._auditing.begin(request[_EVENT], request)
         request[_IS_ADMITTED] = True
-        if caller.key is not None and caller.id in state.api_keys:
-            request[API_KEY] = caller.key
 
     def _makes_a_branch(self, request: web.Request) -> bool:
         """Preparing a decision is billed as a write, so only a key that is known already may cause that."""

@@ -8,8 +8,8 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.authorization import is_read_only, may_read_log
-from neon_services.control_plane.api.middleware import STATE, format_time, page_query, query_number
+from neon_services.control_plane.api.authorization import STATE, is_read_only, may_read_log
+from neon_services.control_plane.api.middleware import format_time, page_query, query_number
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.usage import TIMEOUT_S
@@ -90,8 +90,6 @@ class MonitoringHandlers:
         try:
             return await self._services.nodes.call_agent(host, "GET", url, timeout_s=TIMEOUT_S)
         except NodeError as error:
-            if error.status == 404:
-                raise Refused(503, f"compute host {host} keeps no logs or metrics yet: upgrade it") from error
             if error.status is None:
                 raise NodeError(f"compute host {host} does not answer: try again when it is back ({error})") from error
             raise

@@ -7,10 +7,10 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.authorization import CALLER, project_of, require
+from neon_services.control_plane.api.authorization import CALLER, STATE, project_of, require
 from neon_services.control_plane.api.catalog import add_database, add_role, check_identifier, check_name
 from neon_services.control_plane.api.endpoints import add_endpoint
-from neon_services.control_plane.api.middleware import STATE, page_query, query_number, read_body
+from neon_services.control_plane.api.middleware import page_query, query_number, read_body
 from neon_services.control_plane.api.paging import page_of
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation

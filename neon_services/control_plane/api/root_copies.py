@@ -14,7 +14,6 @@ from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.filling import LEASE_S, FillingWork
 from neon_services.control_plane.reconcile.removal import abandon_filling
 from neon_services.control_plane.state.catalogs import Catalog
-from neon_services.control_plane.state.configuration import RELEASE_GUARD
 from neon_services.control_plane.state.model import Branch, Endpoint, Filling, Project, Refused, State, Timeline
 from neon_services.control_plane.state.passwords import choose_passwords, take_over
 from neon_services.control_plane.state.placement import choose_safekeepers
@@ -70,7 +69,7 @@ class RootCopy:
             self._like.compute_units, self._like.preload = max(primary.compute_units, _UNITS_MIN), primary.preload
         # The changes that are due have the parent's verifiers, so only the source applies them.
         branch = replace(child, timeline=timeline_id, parent="", parent_lsn="", parent_time="", catalog_changes={})
-        branch.inherited_settings = child.inherited_settings | {RELEASE_GUARD: "on"}
+        branch.inherited_settings = dict(child.inherited_settings)
         branch.filling = Filling(child.timeline, now + LEASE_S + SETTLE_S, self._masking.refreshes)
         take_over(branch, self._catalog.roles, "copy")
         return branch

@@ -16,8 +16,7 @@ from neon_services.control_plane.api.authentication import (
     session_hash,
     session_of,
 )
-from neon_services.control_plane.api.authorization import CALLER
-from neon_services.control_plane.api.middleware import STATE
+from neon_services.control_plane.api.authorization import CALLER, STATE
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Refused, State
 from neon_services.control_plane.state.people import ApiKey, User

@@ -13,12 +13,12 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.authorization import CALLER, project_of, require_use
+from neon_services.control_plane.api.authorization import CALLER, STATE, project_of, require_use
 from neon_services.control_plane.api.branches import BranchHandlers, PastLsn, PastTime, RestoredBranch, check_free
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.copies import Copy, Point, branch_off, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers
-from neon_services.control_plane.api.middleware import STATE, format_time, read_body, read_time
+from neon_services.control_plane.api.middleware import format_time, read_body, read_time
 from neon_services.control_plane.api.postgres_settings import check_for_timeline
 from neon_services.control_plane.api.restore import complete_timeline, finish_when_serving, mark_restored, present_state
 from neon_services.control_plane.api.services import Services, add_operation

@@ -104,8 +104,6 @@ def check(method: str, url: str, answer: Any) -> None:
             kind = dict[str, Problem]
         case ["links"]:
             kind = links.Answer
-        case ["reach"]:
-            kind = _with_field("answering", list[str])
         case [_, _, last] if last in _ANSWERS:
             kind = _ANSWERS[last]
         case _:

@@ -84,12 +84,7 @@ class Attachments:
         unwanted = project.unwanted_timelines()
         body = {"generation": project.generation, "timelines": [i for i in project.timelines if i not in unwanted]}
         url = f"{pageserver_url(state.pageservers[node_id])}/tenant/{project.tenant}/restore_objects"
-        try:
-            return bool((await self._nodes.call(Scope.PAGESERVER_API, "POST", url, body, timeout_s=_RESTORE_S))["indexes"])
-        except NodeError as error:
-            if error.status != 404:  # it is not upgraded yet
-                raise
-            return False
+        return bool((await self._nodes.call(Scope.PAGESERVER_API, "POST", url, body, timeout_s=_RESTORE_S))["indexes"])
 
     async def detach(self, state: State, project: Project, node_id: int) -> None:
         """Have a former pageserver forget the tenant. Its objects stay."""

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from neon_services.control_plane.nodes import agent_schema
 from neon_services.control_plane.state.model import Project, Safekeeper
 from neon_services.ground.auth import Scope, sign_token
-from neon_services.ground.error_codes import ErrorCode, code_of
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import read_at_most
 from neon_services.ground.net import Endpoint, keep_alive
@@ -168,6 +168,6 @@ def _refusal(content: bytes) -> tuple[str, str]:
     """Text and code."""
     try:
         body = json.loads(content)
-        return str(body.get("msg") or body["error"]), code_of(body)
+        return str(body.get("msg") or body["error"]), str(body.get("code") or "")
     except (ValueError, KeyError, AttributeError):
         return content[:500].decode(errors="replace"), ""

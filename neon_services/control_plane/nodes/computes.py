@@ -17,11 +17,9 @@ import msgspec
 from msgspec.structs import replace
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
-from neon_services.control_plane.nodes.observations import FRESH_S, witnesses_of
-from neon_services.control_plane.nodes.probes import PERIOD_S, Probes, Survivor
-from neon_services.control_plane.nodes.relocation import HOST_IS_FULL as HOST_IS_FULL
-from neon_services.control_plane.nodes.relocation import Relocation
-from neon_services.control_plane.nodes.specs import DEFAULT_SUSPEND_TIMEOUT_S as DEFAULT_SUSPEND_TIMEOUT_S
+from neon_services.control_plane.nodes.observations import FRESH_S, PERIOD_S, witnesses_of
+from neon_services.control_plane.nodes.probes import Probes, Survivor
+from neon_services.control_plane.nodes.relocation import HOST_IS_FULL, Relocation
 from neon_services.control_plane.nodes.specs import make_request, make_spec, with_endpoint
 from neon_services.control_plane.nodes.verdicts import Move, Wait, judge_start, targets_of
 from neon_services.control_plane.state.catalog_changes import settle
@@ -188,8 +186,6 @@ class Computes:
                 answer = await self._start(newest, project_id, endpoint_id)
         if outcomes := msgspec.convert(answer.get("catalog_changes") or {}, dict[int, Outcome], str_keys=True):
             await self._settle(project_id, endpoint.branch, answer["timeline_id"], outcomes)
-        elif "catalog_changes" not in answer and project.branch(endpoint.branch).takeover is not None:
-            raise NodeError(f"compute host {endpoint.compute_host} cannot replace passwords yet: upgrade it", 503)
         return answer
 
     async def _refuse_to_move_survivor(self, project_id: str, endpoint_id: str, moves: int, error: NodeError) -> None:
@@ -424,7 +420,7 @@ class Computes:
                     await self._nodes.call_agent(name, "GET", f"{host.url}/v1/status", timeout_s=_SILENCE_S)
                     return await self._nodes.call_agent(name, method, url, body, timeout_s=_START_TIMEOUT_S)
                 except NodeError as error:
-                    if not error.may_pass and error.status != 404:  # 404: it is not upgraded yet
+                    if not error.may_pass:
                         raise
                     problem = NodeError(f"no compute host with Postgres {pg_version} answers: {error}", 503)
         raise problem
@@ -504,11 +500,10 @@ class Computes:
         )
         found = {}
         for i, endpoint in project.endpoints.items():
-            host = lists.get(endpoint.compute_host, {"pooler_problem": ""})
             found[i] = _listed(lists, endpoint.compute_host, i) | {
                 "host_unreachable": endpoint.compute_host not in lists,
                 "standby_state": _listed(lists, endpoint.standby_host, i).get("state", "idle"),
-                "pooler_problem": host.get("pooler_problem", "its compute host has no pooler yet: upgrade it"),
+                "pooler_problem": lists.get(endpoint.compute_host, {}).get("pooler_problem", ""),
             }
         return found
 

@@ -67,13 +67,7 @@ class FillingWork:
         order = CopyOrder(self._spec(source, like), project.timelines[branch.timeline].masking_rules, approved_columns, True)
         spec = self._spec(replace(branch, takeover=None), like) | {"copy": msgspec.to_builtins(order)}
         url = f"{state.compute_hosts[host].url}/v1/endpoint/{filling.job_id}/copy"
-        try:
-            body = make_request(project, like, spec)
-            columns = await self.nodes.call_agent(host, "POST", url, body, timeout_s=TIMEOUT_S + 60)
-        except NodeError as error:
-            if error.status == 404:
-                raise Refused(501, f"compute host {host} runs an earlier release: run site.yml") from error
-            raise
+        columns = await self.nodes.call_agent(host, "POST", url, make_request(project, like, spec), timeout_s=TIMEOUT_S + 60)
         end = await self.timelines.last_commit(state, project, branch.timeline, may_wake=False)
         finish = await prepare() if prepare else lambda project: project.end_filling(self.branch_id)
 

@@ -13,8 +13,7 @@ from functools import cached_property
 from typing import Any
 
 from neon_services.control_plane.nodes.attachments import pageserver_url
-from neon_services.control_plane.nodes.client import NodeClient, NodeError
-from neon_services.control_plane.nodes.timelines import safekeeper_url
+from neon_services.control_plane.nodes.client import NodeClient, NodeError, safekeeper_url
 from neon_services.control_plane.state.draining import nodes_of
 from neon_services.control_plane.state.model import ComputeHost, Pageserver, Safekeeper, State
 from neon_services.ground.auth import Scope
@@ -92,7 +91,7 @@ class NodeWatch:
             copy, url = self._copies["safekeeper", str(node_id)], safekeeper_url(node)
             answer = await self._ask(Scope.SAFEKEEPER_DATA, f"{url}/tenant/timeline", copy)
             if answer is not None:
-                answer = {"timelines": answer} if isinstance(answer, list) else answer  # of an earlier release
+                answer = {"timelines": answer} if isinstance(answer, list) else answer  # upstream's is a list
                 rows = copy.update({found["timeline_id"]: found for found in answer["timelines"]}, answer)
                 changed.update(found["tenant_id"] for found in rows)
                 seen.timelines[node_id] = {i: found.get("commit_lsn", "0/0") for i, found in copy.entries.items()}

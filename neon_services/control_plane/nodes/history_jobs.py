@@ -94,11 +94,7 @@ class HistoryJobs:
             except NodeError as error:
                 if error.status in (400, 423):
                     raise Refused(error.status, error.reason) from error
-                problem = (
-                    NodeError(f"compute host {host} runs an earlier release: run site.yml", 501)
-                    if error.status == 404
-                    else error
-                )
+                problem = error
         raise problem
 
     async def status(self, job_id: str, method: str = "GET") -> dict[str, Any]:

@@ -22,9 +22,8 @@ from neon_services.consensus.migration import (
     Wait,
 )
 from neon_services.consensus.migration_requests import carry_out
-from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.client import NodeClient, NodeError, safekeeper_url
 from neon_services.control_plane.nodes.computes import Computes
-from neon_services.control_plane.nodes.timelines import safekeeper_url
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import State, Timeline
 from neon_services.control_plane.state.placement import NoRoom, choose_substitute, timelines_by_safekeeper

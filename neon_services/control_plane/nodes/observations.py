@@ -18,7 +18,6 @@ from neon_services.protocols.links import BROKEN_S, MACHINE, SETTLE_S, Link
 
 PERIOD_S = 0.5
 FRESH_S = 2.5  #: of a witness's answer
-NO_PORT = 0  #: of a proxy of an earlier release, which agents cannot watch
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +184,7 @@ class Observations:
     def link(self, source: str, target: str) -> Link | None:
         """As either end sees it, because TCP needs both directions. None if no witness that answers watches it."""
         link = self.rows.get(source, {}).get(target) or self.rows.get(target, {}).get(source)
-        if link is None and target.startswith(MACHINE) and self._cannot_watch(source, target):
+        if link is None and target.startswith(MACHINE) and not self._watches_proxies(source):
             return self.link_to_machine(source, target) if self.rows.get(source) else None
         return link
 
@@ -195,9 +194,9 @@ class Observations:
         link = next(filter(None, (self.link(source, one) for one in beside)), None)
         return Link() if link and link.refuses else link
 
-    def _cannot_watch(self, agent: str, proxy: str) -> bool:
-        """Whether one of them is of an earlier release. Then the safekeeper on the proxy's machine stands in for it."""
-        return proxy.endswith(f":{NO_PORT}") or not any(to.startswith(MACHINE) for to in self.rows.get(agent, ()))
+    def _watches_proxies(self, agent: str) -> bool:
+        """Until an agent reports on proxies, the safekeeper on a proxy's machine stands in for that proxy."""
+        return any(to.startswith(MACHINE) for to in self.rows.get(agent, ()))
 
     def safekeeper_links(self, node: Node, members: Sequence[int]) -> list[Link | None]:
         address = address_of(node)

@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from typing import Annotated, Any, TypedDict
 from urllib.parse import urlsplit
 
-from neon_services.control_plane.nodes.client import NodeClient, NodeError
-from neon_services.control_plane.nodes.timelines import safekeeper_url
+from neon_services.control_plane.nodes.client import NodeClient, NodeError, safekeeper_url
 from neon_services.control_plane.nodes.usage import TIMEOUT_S, ask_compute_host, ask_pageserver
 from neon_services.control_plane.state.draining import Node, nodes_of
 from neon_services.control_plane.state.model import ComputeHost, Pageserver, Safekeeper, State
@@ -79,7 +78,7 @@ async def _ask(nodes: NodeClient, node_id: str, node: Node) -> _Report:
                 backlogs = {i: max(0, one.last_lsn - one.uploaded_lsn) for i, one in timelines}
                 return _Report(True, usage.disk, {i: one.last_lsn for i, one in timelines}, backlogs, usage.drill)
     except NodeError as error:
-        return _Report(reachable=error.status is not None)  # a node of an earlier release refuses the route
+        return _Report(reachable=error.status is not None)
 
 
 def _sum(figures: Mapping[str, int] | None, timelines: Iterable[str]) -> int | None:

@@ -20,10 +20,7 @@ from neon_services.compute_host.pgbouncer import POOLER_OFFSET
 from neon_services.control_plane.nodes.attachments import pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.metrics import PROBE_ROUNDS
-from neon_services.control_plane.nodes.observations import FRESH_S, Fault, Observations
-from neon_services.control_plane.nodes.observations import PERIOD_S as PERIOD_S
-from neon_services.control_plane.nodes.observations import Patience as Patience
-from neon_services.control_plane.nodes.observations import Probed as Probed
+from neon_services.control_plane.nodes.observations import FRESH_S, PERIOD_S, Fault, Observations, Patience, Probed
 from neon_services.control_plane.nodes.witnesses import Witnesses
 from neon_services.control_plane.state.failovers import Ages
 from neon_services.control_plane.state.model import ComputeHost, Pageserver, State
@@ -134,14 +131,14 @@ class Probes:
         )
 
     async def without_bucket(self, state: State, node_ids: Collection[int]) -> set[int]:
-        """Those of these pageservers that cannot read the bucket now. One of an earlier release does not say."""
+        """Those of these pageservers that cannot read the bucket now."""
 
         async def fails(node_id: int) -> bool:
             url = f"{pageserver_url(state.pageservers[node_id])}/check_bucket"
             try:
                 await self._nodes.call(Scope.PAGESERVER_API, "POST", url, timeout_s=FRESH_S)
-            except NodeError as error:
-                return error.status != 404
+            except NodeError:
+                return True
             return False
 
         return {i for i, failed in zip(node_ids, await asyncio.gather(*map(fails, node_ids)), strict=True) if failed}
@@ -228,7 +225,7 @@ class Probes:
                 node.note_answer(fault)
             elif error.status is not None:
                 node.expected.clear()
-            _note(node, works=error.status is not None, reacts=is_refused)  # an agent of an earlier release says 404
+            _note(node, works=error.status is not None, reacts=is_refused)
         else:
             node.note_answer(Fault.FULL_DISK if answer.get("is_full") else None)
             node.ports, node.standbys = answer["ports"], frozenset(answer["standbys"])

@@ -71,7 +71,6 @@ class Relocation:
         if endpoint.standby_host in usable and not is_full and await self._status_of(known, [endpoint.standby_host]):
             return {endpoint.standby_host}
         answers = await self._status_of(known, [*usable, left] if may_stay else usable)
-        # an agent of an earlier release does not say what it runs
         roomy = {name for name, found in answers.items() if found.get("running", 0) < found.get("max_running", 1)}
         fitting = {name for name in roomy - {left} if answers[name].get("free_units", 0) >= endpoint.reserved_units}
         if endpoint.reserved_units and not fitting and left in roomy:

@@ -8,9 +8,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from neon_services.control_plane.nodes.attachments import pageserver_url
-from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.client import NodeClient, NodeError, safekeeper_url
 from neon_services.control_plane.nodes.heartbeats import Seen
-from neon_services.control_plane.nodes.timelines import safekeeper_url
 from neon_services.control_plane.state.draining import Node
 from neon_services.control_plane.state.model import State
 from neon_services.ground.auth import Scope

@@ -15,8 +15,7 @@ from urllib.parse import quote
 import msgspec
 
 from neon_services.control_plane.nodes.attachments import pageserver_url
-from neon_services.control_plane.nodes.client import NodeClient, NodeError
-from neon_services.control_plane.nodes.client import safekeeper_url as safekeeper_url
+from neon_services.control_plane.nodes.client import NodeClient, NodeError, safekeeper_url
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.state.model import Missing, Project, Refused, State, Timeline
 from neon_services.control_plane.state.placement import NoRoom

@@ -7,7 +7,7 @@ While writes are paused, neither a control plane nor the endpoint's agent starts
 
 import time
 
-from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.client import NodeClient
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.leases import keep_lease
 from neon_services.control_plane.nodes.specs import make_upgrade_request
@@ -108,9 +108,4 @@ class UpgradeWork:
 
     async def _agent(self, host: str, path: str, body: object, timeout_s: float) -> None:
         url = f"{self._log.state.compute_hosts[host].url}/v1/endpoint/{path}"
-        try:
-            await self._nodes.call_agent(host, "POST", url, body, timeout_s=timeout_s)
-        except NodeError as error:
-            if error.status == 404:
-                raise Refused(501, f"compute host {host} runs an earlier release: run site.yml") from error
-            raise
+        await self._nodes.call_agent(host, "POST", url, body, timeout_s=timeout_s)

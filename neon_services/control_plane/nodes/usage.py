@@ -18,13 +18,13 @@ _PAGES_MAX = 50
 
 
 async def ask_compute_host(nodes: NodeClient, name: str, host: ComputeHost, changed_within_s: int | None = None) -> HostUsage:
-    """With all meters, or those that have changed lately. Raises NodeError, with a status if the agent is too old."""
+    """With all meters, or those that have changed lately. Raises NodeError."""
     url = f"{host.url}/v1/usage?" + ("" if changed_within_s is None else f"changed_within_s={changed_within_s}&")
     meters: dict[str, Meter] = {}
     for _ in range(_PAGES_MAX):
         answer = await nodes.call_agent(name, "GET", f"{url}after={max(meters, default='')}", timeout_s=TIMEOUT_S)
         page = msgspec.convert(answer, HostUsage)
-        is_last = len(page.meters) != METERS_PER_PAGE or page.meters.keys() <= meters.keys()  # an old agent sends all at once
+        is_last = len(page.meters) != METERS_PER_PAGE
         meters |= page.meters
         if is_last:
             break

@@ -7,7 +7,6 @@ Safekeepers also pass on how far other control planes have read the log, so that
 import asyncio
 import logging
 import time
-from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -15,12 +14,10 @@ import msgspec
 from neon_services.control_plane.nodes.client import NodeClient, NodeError, safekeeper_url
 from neon_services.control_plane.nodes.observations import (
     FRESH_S,
-    NO_PORT,
     PERIOD_S,
     Observations,
     Probed,
     address_of,
-    is_broken,
     machine_of,
 )
 from neon_services.control_plane.state.draining import nodes_of
@@ -28,13 +25,12 @@ from neon_services.control_plane.state.model import ComputeHost, Safekeeper, Sta
 from neon_services.ground.auth import Scope
 from neon_services.ground.error_codes import ErrorCode
 from neon_services.protocols import links
-from neon_services.protocols.links import Link
 
 log = logging.getLogger(__name__)
 
 _BEHIND_S = 1.5  # a control plane with the bucket reads a new entry in less
 _EAGER_S = 20.0  # while a link has been silent for less, a failover may be waiting for the next answer
-_REACH_TIMEOUT_S = _STALL_S = 5.0
+_STALL_S = 5.0
 
 
 class Witnesses:
@@ -94,7 +90,7 @@ class Witnesses:
         for i, node in self.safekeepers.items():
             work.create_task(self._ask_safekeeper(watched[i], node, [*hosts, *pageservers]))
         storage = [*map(address_of, watched.values()), *pageservers]
-        proxies = [one for one in self._proxies if not one.endswith(f":{NO_PORT}")] if seen.has_any_quorum else []
+        proxies = self.proxies() if seen.has_any_quorum else []
         for name, host in seen.hosts.items():
             work.create_task(self._ask_agent(name, state.compute_hosts[name], host, storage, proxies))
 
@@ -110,25 +106,16 @@ class Witnesses:
             if not _is_unknown_route(error):
                 _note_failure(node, error)
                 return
-            answer = links.Answer({})  # one of an earlier release counts for the quorum, and has no opinion
+            answer = links.Answer({})  # upstream's safekeeper counts for the quorum, and has no opinion
         node.down_s, node.links, node.links_age_s, node.links_error = 0, answer.links, 0, ""
         node.entry, node.is_untried = answer.entry, False
         self._newest_entry = max((one.entry for one in self.safekeepers.values() if one.down_s <= FRESH_S), default=0)
 
     async def _ask_agent(self, name: str, host: ComputeHost, node: Probed, storage: list[str], proxies: list[str]) -> None:
-        question, is_counted = self._question([*storage, *proxies]), self._rounds % 2 == 0
+        question = self._question([*storage, *proxies])
         try:
-            try:
-                found = await self._nodes.call_agent(name, "POST", f"{host.url}/v1/links", question, timeout_s=FRESH_S)
-                node.links = msgspec.convert(found, links.Answer).links
-            except NodeError as error:
-                if not _is_unknown_route(error):
-                    raise
-                if not is_counted:
-                    return
-                body, url = {"addresses": storage}, f"{host.url}/v1/reach"
-                found = await self._nodes.call_agent(name, "POST", url, body, timeout_s=_REACH_TIMEOUT_S)
-                node.links = _counted(node.links, storage, found["answering"])
+            found = await self._nodes.call_agent(name, "POST", f"{host.url}/v1/links", question, timeout_s=FRESH_S)
+            node.links = msgspec.convert(found, links.Answer).links
         except NodeError as error:
             _note_failure(node, error)
         else:
@@ -140,20 +127,11 @@ def _is_unknown_route(error: Exception) -> bool:
 
 
 def _note_failure(node: Probed, error: Exception) -> None:
-    """The status reports silence and a hung disk in other ways. An agent before release 0.4.0 has neither route."""
+    """The status reports silence and a hung disk in other ways."""
     log.debug("%s", error)
     is_answer = not isinstance(error, NodeError) or isinstance(error.__cause__, ValueError)
-    is_refusal = isinstance(error, NodeError) and error.status not in (None, 404) and error.code != ErrorCode.DISK_HUNG
+    is_refusal = isinstance(error, NodeError) and error.status is not None and error.code != ErrorCode.DISK_HUNG
     node.links_error = str(error) if is_answer or is_refusal else ""
-
-
-def _counted(before: Mapping[str, Link], asked: list[str], answering: list[str]) -> dict[str, Link]:
-    """An agent of release 0.4.0 only probes on request, so its silences are counted here."""
-    found = {}
-    for address in asked:
-        link = before.get(address, Link())
-        found[address] = Link(is_new=is_broken(link)) if address in answering else Link(link.silent_s + links.PERIOD_S)
-    return found
 
 
 def _spans_machines(state: State) -> bool:

@@ -16,10 +16,11 @@ from functools import partial
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import CANNOT_START, Computes
 from neon_services.control_plane.nodes.metrics import FAILOVERS
-from neon_services.control_plane.nodes.observations import Fault, Observations, address_of, is_broken, is_usable
-from neon_services.control_plane.nodes.probes import PERIOD_S, Probes
+from neon_services.control_plane.nodes.observations import PERIOD_S, Fault, Observations, address_of, is_broken, is_usable
+from neon_services.control_plane.nodes.probes import Probes
 from neon_services.control_plane.nodes.verdicts import (
     Move,
+    Wait,
     fit_pageservers,
     has_ready_standby,
     judge_endpoint,
@@ -27,7 +28,6 @@ from neon_services.control_plane.nodes.verdicts import (
     judge_tenant,
     may_hang,
 )
-from neon_services.control_plane.nodes.verdicts import Wait as Wait
 from neon_services.control_plane.reconcile.instability import (
     behind_broken_links,
     broken_links,

@@ -15,8 +15,8 @@ import time
 from dataclasses import dataclass, replace
 from typing import Any
 
-from neon_services.control_plane.nodes.client import NodeClient, NodeError
-from neon_services.control_plane.nodes.timelines import TimelineKeeper, membership_of, safekeeper_url
+from neon_services.control_plane.nodes.client import NodeClient, NodeError, safekeeper_url
+from neon_services.control_plane.nodes.timelines import TimelineKeeper, membership_of
 from neon_services.control_plane.reconcile.commit_watermarks import Notes, read_notes
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.state.log import ControlLog

@@ -6,9 +6,7 @@ import time
 
 from neon_services.control_plane.nodes.attachments import move_project
 from neon_services.control_plane.state.catalog_changes import abandon_changes
-from neon_services.control_plane.state.endpoints import ensure_endpoint as ensure_endpoint
-from neon_services.control_plane.state.endpoints import move_endpoint
-from neon_services.control_plane.state.endpoints import remove_endpoint as remove_endpoint
+from neon_services.control_plane.state.endpoints import ensure_endpoint, move_endpoint, remove_endpoint
 from neon_services.control_plane.state.history import expired_history
 from neon_services.control_plane.state.model import (
     RECOVERY_WINDOW_S,

@@ -108,7 +108,7 @@ class Secondaries:
             heatmap = await self._nodes.call(Scope.PAGESERVER_API, "GET", f"{source}/{path}")
             await self._nodes.call(Scope.PAGESERVER_API, "PUT", f"{target}/{path}", heatmap)
         except NodeError as error:
-            if error.status not in (404, 409):  # it is not upgraded yet, or the tenant has just moved
+            if error.status not in (404, 409):  # the tenant has just moved
                 raise
 
 

@@ -6,9 +6,8 @@ from neon_services.control_plane.state.model import Endpoint, Preload, Project
 
 PRELOAD = "shared_preload_libraries"
 DEFAULT_LIBRARIES = ("pg_stat_statements",)
-#: Among the inherited settings of schema-only and masked branches. A control plane of an earlier release, which would not
-#: confine the token, passes it on, and compute_ctl refuses the name.
-RELEASE_GUARD = "this branch needs a newer control plane"
+#: Releases before 0.8.0 stored this marker among the inherited settings of schema-only and masked branches.
+_STORED_MARKER = "this branch needs a newer control plane"
 #: Without these a copy of the data does not start, loses commit timestamps, or has its jobs in another database.
 _INHERITED = frozenset(
     {
@@ -42,7 +41,7 @@ def settings_of(project: Project, endpoint: Endpoint, more_defaults: Sequence[st
                 settings["pg_partman_bgw.dbname"] = '"' + first.replace('"', '""') + '"'
                 settings["pg_partman_bgw.role"] = branch.databases[first].owner  # privileges/partman.c refuses a superuser
         settings |= branch.inherited_settings
-        settings.pop(RELEASE_GUARD, None)
+        settings.pop(_STORED_MARKER, None)
     settings |= {name.lower(): value for name, value in endpoint.pg_settings.items()}
     if endpoint.read_only and settings.get("default_transaction_isolation", "").lower() == "serializable":
         settings["default_transaction_isolation"] = "repeatable read"  # a hot standby would refuse every query

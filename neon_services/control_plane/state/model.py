@@ -17,8 +17,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
-from neon_services.control_plane.state.people import ApiKey as ApiKey
-from neon_services.control_plane.state.people import LoginChange, PersonalLogin, ProjectRole, User
+from neon_services.control_plane.state.people import ApiKey, LoginChange, PersonalLogin, ProjectRole, User
 from neon_services.control_plane.state.sources import Follow
 from neon_services.ground.errors import NeonError
 from neon_services.ground.validation import about

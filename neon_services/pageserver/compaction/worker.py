@@ -37,12 +37,11 @@ class WorkerFailed(NeonError):
 class Worker:
     """Makes calls of functions of modules, one after the other, in another process. Blocks, so it is for threads."""
 
-    def __init__(self, idle_s: float = _IDLE_S, *, precedence: object = None, reuse: bool = False) -> None:
+    def __init__(self, idle_s: float = _IDLE_S, *, reuse: bool = False) -> None:
         """``idle_s``: a process without any processor time for so long hangs, and is ended.
 
         One that shares its processor with many others, or waits for a slow disk, gets some. It may take as long as it needs:
         layers would pile up without it just then. With ``reuse`` one process serves all calls, until ``close``.
-        ``precedence`` is ignored in this file; release 0.3.0 took it.
         """
         self._idle_s, self._reuse = idle_s, reuse
         self._process: subprocess.Popen[bytes] | None = None
@@ -82,7 +81,7 @@ class Worker:
                 self.close()
                 raise WorkerFailed(f"compaction step {what}: its process hangs: it used no CPU time for {self._idle_s:g} s")
 
-    def runs_under(self, precedence: object = None) -> bool:
+    def is_running(self) -> bool:
         """Whether it has a live process."""
         return self._process is not None and self._process.poll() is None
 
@@ -108,13 +107,13 @@ class SpareWorker:
         self._spare: dict[Worker, asyncio.TimerHandle] = {}
 
     @contextlib.contextmanager
-    def lent(self, precedence: object = None) -> Iterator[Worker]:
+    def lent(self) -> Iterator[Worker]:
         """A worker for the caller alone. After a failure its process ends."""
         worker = Worker(reuse=True)
         if self._spare:
             worker, timer = self._spare.popitem()
             timer.cancel()
-            if not worker.runs_under():
+            if not worker.is_running():
                 worker.close()  # its next call starts a new process
         try:
             yield worker

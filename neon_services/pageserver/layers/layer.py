@@ -97,7 +97,6 @@ class LayerEnvironment:
     read_ahead: Chunks = field(default_factory=Chunks)
     short_of_disk: bool = False  #: layers are downloaded only where that cannot be avoided
     thread_resources: ThreadResources | None = None  #: see ``readers``
-    precedence: object = None  #: ignored; release 0.3.0 took it
     retired: "weakref.WeakSet[Layer]" = field(default_factory=weakref.WeakSet)  #: deleted when their last reference goes
     shared: "weakref.WeakSet[Layer]" = field(default_factory=weakref.WeakSet)  #: threads may have read them lately
 

@@ -43,11 +43,6 @@ def parse_index_generation(object_name: str) -> int | None:
     return int(suffix, 16)
 
 
-def manifest_key(shard: TenantShardId, generation: int) -> str:
-    """The tenant manifest that a given generation writes."""
-    return f"{tenant_prefix(shard)}tenant-manifest-{generation:08x}.json"
-
-
 def initdb_key(tenant: TenantId, timeline: TimelineId) -> str:
     """The archive of the data directory that a timeline was bootstrapped from; not per shard."""
     return f"tenants/{tenant}/timelines/{timeline}/initdb.tar.zst"

@@ -22,8 +22,7 @@ from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage, StoredObject
 from neon_services.pageserver.layers.layer import Layer
-from neon_services.pageserver.layers.layer_map import LayerMap
-from neon_services.pageserver.layers.layer_map import LayerMetadata as LayerMetadata
+from neon_services.pageserver.layers.layer_map import LayerMap, LayerMetadata
 from neon_services.pageserver.layers.layer_tree import LayerTree, Node
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner

@@ -23,9 +23,9 @@ from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import index_key, layer_key, timeline_prefix, timelines_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.remote.index_copies import IndexCopies
-from neon_services.pageserver.remote.index_part import lists_named, load_index, newest_indexes
+from neon_services.pageserver.remote.index_part import DELETED, lists_named, load_index, newest_indexes
 from neon_services.pageserver.remote.layer_lists import is_intact_list
-from neon_services.pageserver.remote.takeover import DELETED, read_newest
+from neon_services.pageserver.remote.takeover import read_newest
 
 log = logging.getLogger(__name__)
 

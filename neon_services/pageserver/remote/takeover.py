@@ -23,8 +23,8 @@ from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import index_key, parse_index_generation, timeline_prefix
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.remote.index_part import DELETED as DELETED
 from neon_services.pageserver.remote.index_part import (
+    DELETED,
     FEW_TIMELINES,
     IndexPart,
     list_tenant,

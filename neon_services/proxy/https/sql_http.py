@@ -20,7 +20,6 @@ from neon_services.ground.errors import NeonError
 from neon_services.protocols.pgwire import ServerError
 from neon_services.proxy import refusals
 from neon_services.proxy.https.large_bodies import SMALL_BYTES, LargeBodies, NoTurn, Turn, structure_bytes
-from neon_services.proxy.https.sql_answers import describe as describe
 from neon_services.proxy.https.sql_answers import encode_answer
 from neon_services.proxy.https.sql_pool import MAX_IDLE_PER_ENDPOINT, Login, SqlPool
 from neon_services.proxy.https.sql_session import AnswerTooLarge, NotBegun, Result, SqlSession, StatementFailed

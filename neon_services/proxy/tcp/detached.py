@@ -74,7 +74,7 @@ class DetachedSessions:
     async def _look_at(self, origins: list[_Origin], reached: set[str]) -> None:
         try:
             fates = await self._ask(origins, reached & {endpoint for endpoint, _ in origins})
-        except (NotNow, Unanswered, Refusal) as error:  # a control plane of an earlier release does not know the question
+        except (NotNow, Unanswered, Refusal) as error:
             log.debug("no news for idle sessions, whose next statement will resume them: %s", error)
             return
         for origin, fate in zip(origins, fates, strict=True):

@@ -47,7 +47,6 @@ from neon_services.proxy.naming import (
 from neon_services.proxy.refusals import Refusal
 from neon_services.proxy.relay import LINGER_S
 from neon_services.proxy.tcp.backends import Backend, is_private, log_in
-from neon_services.proxy.tcp.channel import GOODBYE_TIMEOUT_S as GOODBYE_TIMEOUT_S
 from neon_services.proxy.tcp.channel import Channel
 from neon_services.proxy.tcp.client_hello import read_hello, server_name
 from neon_services.proxy.tcp.dead_peers import LostHosts, Session

@@ -69,11 +69,10 @@
     create: "{{ __cluster_creates | default(false) }}"
     directory: "{{ cluster_secrets_dir }}"
     generated: "{{ cluster_generated_secrets | neon_list }}"
-    # A cluster of release 0.1.0 runs without a secret for tokens.
+    # A cluster may run without tokens.
     deployed: >-
       {{ (cluster_generated_secrets | neon_list + ['app_password']) | difference([] if __cluster_keys else ['token_secret']) if __cluster_runs else [] }}
     authorities: "{{ groups | neon_private_authorities(hostvars, cluster_secrets_dir) }}"
-    clones: ["{{ cluster_secrets_dir | dirname | dirname | dirname }}", "."]
     recovering: "{{ remote_storage_take_over | default(false) }}"
   register: __cluster_secrets
   run_once: true
@@ -99,7 +98,7 @@
          | map('regex_replace', '$', ': unreachable. Check that ssh can connect with its ansible_host, ansible_port and ansible_user') }}
   tags: [always]
 
-- name: Generate or import missing secrets
+- name: Generate missing secrets
   neon_secrets: *secrets
   vars:
     __cluster_creates: true
@@ -115,7 +114,7 @@
   when: __cluster_warnings | length > 0
   vars:
     __cluster_warnings: >-
-      {{ groups | neon_deprecated(hostvars, ansible_run_tags + ansible_skip_tags)
+      {{ groups | neon_deprecated(hostvars)
          + __cluster_secrets.notes + __cluster_mixed + __cluster_outages.tolerated
          + ([__cluster_injected] if lookup('ansible.builtin.config', 'INJECT_FACTS_AS_VARS') else []) }}
     __cluster_injected: >-

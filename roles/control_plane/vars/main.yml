@@ -3,11 +3,9 @@ __control_plane_signing_key: "{{ cluster_token_dir }}/signing.pem"
 __control_plane_state_dir: /var/lib/neon-control-plane
 __control_plane_https_port: "{{ cluster_topology.proxies | map(attribute='https_port') | first | default(443) }}"
 __control_plane_oidc_file: "{{ cluster_config_dir }}/control_plane-oidc.json"
-__control_plane_oidc_limits: # written only when set, because a rollback to 0.4.0 would refuse these keys
+__control_plane_oidc_settings:
   allowed_groups: "{{ control_plane_oidc_allowed_groups | neon_list | map('string') | list }}"
   allowed_domains: "{{ control_plane_oidc_allowed_domains | neon_list | map('string') | list }}"
-__control_plane_oidc_settings: "{{ __control_plane_oidc | combine(__control_plane_oidc_limits | dict2items | selectattr('value') | list | items2dict) }}"
-__control_plane_oidc:
   issuer: "{{ control_plane_oidc_issuer }}"
   client_id: "{{ control_plane_oidc_client_id | string }}"
   client_secret: "{{ control_plane_oidc_client_secret | string }}"

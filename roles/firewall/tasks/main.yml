@@ -4,8 +4,8 @@
 
 - name: Load the firewall rules
   ansible.builtin.import_tasks: load.yml
-  tags: [firewall, firewall_load, firewall_configure, firewall_run]
+  tags: [firewall, firewall_load]
 
 - name: Persist the firewall rules across reboots
   ansible.builtin.import_tasks: stay.yml
-  tags: [firewall, firewall_stay, firewall_run]
+  tags: [firewall, firewall_stay]

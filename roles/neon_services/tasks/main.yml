@@ -3,7 +3,7 @@
 - name: Create the service user and directories
   ansible.builtin.import_tasks: user.yml
   when: cluster_machine.leader
-  tags: [always, neon_services, neon_services_user]
+  tags: [always]
 
 - name: Build on the control node
   ansible.builtin.import_tasks: build.yml
@@ -12,4 +12,4 @@
 - name: Install programs and libraries
   ansible.builtin.import_tasks: install.yml
   when: cluster_machine.leader
-  tags: [always, neon_services, neon_services_install]
+  tags: [always]

@@ -1,10 +1,10 @@
 - name: Configure the pageserver
   ansible.builtin.import_tasks: configure.yml
-  tags: [pageserver, pageserver_configure, remote_storage_access]
+  tags: [pageserver, pageserver_configure]
 
 - name: Run the pageserver
   ansible.builtin.import_tasks: run.yml
-  tags: [pageserver, pageserver_run, remote_storage_access]
+  tags: [pageserver, pageserver_run]
 
 - name: Schedule the daily recovery drill
   ansible.builtin.import_tasks: drill.yml

@@ -52,23 +52,6 @@
   diff: false
   tags: [projects, verify]
 
-- name: Link the connection string into the clone, where scripts for release 0.2.0 read it
-  ansible.builtin.file:
-    path: "{{ cluster_project }}/.cache/connections{{ item.name }}"
-    src: "{{ item.src | default(omit) }}"
-    state: "{{ item.state }}"
-    mode: "{{ item.mode | default(omit) }}"
-    force: true
-  loop:
-    - {name: "", state: directory, mode: "0700"}
-    - {name: "/{{ neon_zone }}", state: link, src: "{{ projects_uri_file }}"}
-  delegate_to: localhost
-  connection: local
-  become: false
-  run_once: true
-  when: cluster_in_clone and projects_uri_file == __projects_uri_file
-  tags: [projects, verify]
-
 - name: Report how to connect
   ansible.builtin.debug:
     msg: "{{ __projects_how_to }}"

@@ -1,3 +1,3 @@
 - name: Run the broker
   ansible.builtin.import_tasks: run.yml
-  tags: [storage_broker, storage_broker_run, storage_broker_configure]
+  tags: [storage_broker, storage_broker_run]

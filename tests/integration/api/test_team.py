@@ -1,9 +1,7 @@
 """Roles, personal logins and the audit log, with real data behind them. test_roles.py tries every route."""
 
-import json
 import os
 import subprocess
-import sys
 import urllib.error
 from functools import partial
 
@@ -12,7 +10,6 @@ import pytest
 
 from neon_services.local.processes import SCRIPTS
 from neon_services.local.services import http
-from tests.releases import RELEASES, released_tree
 from tests.support.api_support import OWNER, now
 from tests.waiting import wait_until
 
@@ -185,35 +182,3 @@ def test_the_audit_log_has_what_neon_admin_did(new_project, whole):
     found = [(e["path"], e["subject"], e["fields"], e["outcome"] == "succeeded") for e in events if e["via"] == "neon-admin"]
     assert found == [("neon-admin move tenant", project.id, ["--to"], False), ("neon-admin scrub", "audited/main", [], True)]
     assert events[0]["user_name"].startswith("ada@") and events[0]["outcome"]
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
-def test_an_earlier_release_refuses_a_narrow_key(new_project, whole, tmp_path, version):
-    project = new_project()
-    wide = project.api("POST", "/api_keys", {"key_name": "wide", "project_id": project.id})["key"]
-    wishes = ({}, {"role": None, "expires_at": "2040-01-01T00:00:00Z"}, {"role": None, "branch_id": project.main})
-    narrow = [Key(project, **wish).secret for wish in wishes]
-    Key(project).login()
-    # A copy of the log, so that the old reconciler's decisions stay out of this cluster.
-    subprocess.run(["cp", "-r", "--parents", "remote/control/log", tmp_path], cwd=whole.base, check=True)
-    script = f"""
-import asyncio, json, sys
-from unittest.mock import AsyncMock, MagicMock
-from pathlib import Path
-from aiohttp.test_utils import TestClient, TestServer
-from neon_services.control_plane.server import public_application
-from neon_services.control_plane.{"state.log" if version == "0.3.0" else "log"} import ControlLog
-from neon_services.ground.remote_storage import LocalFsStorage
-
-async def main():
-    services = MagicMock()
-    services.computes.newest_state = ControlLog(LocalFsStorage(Path(sys.argv[1])), writer="old").read
-    async with TestClient(TestServer(public_application(services))) as client:
-        print([(await client.get("/regions", headers={{"Authorization": f"Bearer {{key}}"}})).status for key in sys.argv[2:]])
-
-asyncio.run(main())
-"""
-    command = [sys.executable, "-c", script, tmp_path / "remote", wide, *narrow]
-    done = subprocess.run(command, cwd=released_tree(RELEASES[version]), stdout=subprocess.PIPE, check=True)
-    assert json.loads(done.stdout) == [200, 401, 401, 401]

@@ -103,7 +103,7 @@ def test_status_names_what_is_down(whole, shell, shop):
 
 
 def test_the_status_agrees_across_releases(whole, shell, shop, monkeypatch):
-    """The neon-admin of 0.4.0 with this control plane, and this neon-admin with one that lacks the route, as that of 0.4.0."""
+    """The neon-admin of 0.6.0 with this control plane, and this neon-admin when it has to judge by itself."""
 
     def essence(said):
         return said["rows"], said["message"], [problem.partition(":")[0] for problem in said["problems"]]
@@ -117,7 +117,7 @@ def test_the_status_agrees_across_releases(whole, shell, shop, monkeypatch):
         for command in ("status", "nodes"):
             ours = essence(json.loads(shell.run(f"neon-admin --json {command}", status=3)))
             argv = [sys.executable, "-m", "neon_services.admin.main", *options, command]
-            released = subprocess.run(argv, cwd=released_tree(RELEASES["0.4.0"]), stdout=subprocess.PIPE, check=False)
+            released = subprocess.run(argv, cwd=released_tree(RELEASES["0.6.0"]), stdout=subprocess.PIPE, check=False)
             assert ours == essence(json.loads(released.stdout)) == essence(vars(getattr(reports, command)(cluster)))
             assert ours[2] == ["safekeeper 2 is down"]
     finally:

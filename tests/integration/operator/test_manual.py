@@ -95,9 +95,6 @@ def test_simulations(in_clone):
 def test_lists_for_developers(in_clone):
     assert "the recent commits call for: " in in_clone.run(documented("make shards"))
     assert "the working tree calls for: " in in_clone.run(documented("make affected BASE=main LIST=yes", {"main": "HEAD"}))
-    listed = (REPOSITORY / "tests/public_surface.txt").read_text()
-    in_clone.run(documented("python -m tests.surface"))
-    assert (REPOSITORY / "tests/public_surface.txt").read_text() == listed
 
 
 def test_the_reference_is_regenerated_unchanged(in_clone):

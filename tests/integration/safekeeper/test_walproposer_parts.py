@@ -60,7 +60,6 @@ def test_config_and_its_defaults() -> None:
     assert (config.reconnect_timeout_s, config.connect_timeout_s) == (1.0, 10.0)
     assert config.membership == NO_MEMBERSHIP and config.proposer().use_generations
     assert not parse_config({**GOOD, "generation": 0}).proposer().use_generations
-    assert parse_config({**GOOD, "lazy_ms": 10}) == config, "a released key is accepted, and changes nothing"
     members = [{"id": 1, "host": "a", "pg_port": 1}]
     assert parse_config({**GOOD, "membership": {"generation": 4, "members": members}}).proposer().mconf.generation == 4
 

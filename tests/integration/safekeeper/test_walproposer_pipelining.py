@@ -19,13 +19,8 @@ COMMITS = 8
 WAITING = "select pg_current_wal_flush_lsn()::text from pg_stat_activity where wait_event = 'SyncRep'"
 
 
-@pytest.mark.parametrize(
-    "versions", [("0.2.0", "0.3.0"), ("0.3.0", "0.4.0"), ("0.4.0", "0.5.0"), ("0.5.0", "0.6.0")], ids="+".join
-)
-async def test_commits_reach_safekeepers_of_every_release_while_no_answer_arrives(
-    world: World, versions: tuple[str, str]
-) -> None:
-    for safekeeper, commit in zip(world.safekeepers[1:], map(RELEASES.get, versions), strict=True):
+async def test_commits_reach_safekeepers_of_earlier_releases_while_no_answer_arrives(world: World) -> None:
+    for safekeeper, commit in zip(world.safekeepers[1:], map(RELEASES.get, ("0.6.0", "0.7.0")), strict=True):
         process, python = safekeeper.process, await asyncio.to_thread(released_python, commit)
         process.kill()
         process.argv[0] = str(python.with_name("safekeeper"))

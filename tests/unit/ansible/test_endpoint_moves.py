@@ -14,7 +14,7 @@ from module_utils.neon_http import Api
     ("names", "status", "drained", "warning"),
     [
         ("a", 200, False, None),
-        ("ab", 400, False, "was not drained"),  # release 0.4.0
+        ("ab", 400, False, "was not drained"),
         ("ab", 409, False, "was not drained"),
         ("ab", 200, True, "do the others have room?"),
     ],

@@ -38,7 +38,7 @@ def place(load):
 
 @pytest.mark.parametrize("held", [(), [("192.0.2.10", 32)]])
 def test_the_interface_is_that_of_the_subnet(place, held):
-    found = {"interface": "eth0", "source": "192.0.2.1", "peers": ["192.0.2.2", "192.0.2.3"], "holds": bool(held)}
+    found = {"interface": "eth0", "source": "192.0.2.1", "peers": ["192.0.2.2", "192.0.2.3"]}
     assert place("192.0.2.10", held=held) == (found, [])
 
 

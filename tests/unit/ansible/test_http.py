@@ -67,15 +67,8 @@ def test_a_refusal_carries_the_services_own_words(http: ModuleType, service: Ser
     assert raised.value.status == 409
 
 
-@pytest.mark.parametrize(
-    "body",
-    [
-        {"msg": "in other words", "code": "NO_COMPUTE_CAPACITY"},
-        {"msg": "no compute host has capacity for another running endpoint: suspend one, or add a compute host"},
-    ],
-    ids=["today", "release 0.3.0"],
-)
-def test_a_refusal_carries_its_code(http: ModuleType, service: Service, body: dict[str, str]) -> None:
+def test_a_refusal_carries_its_code(http: ModuleType, service: Service) -> None:
+    body = {"msg": "in other words", "code": "NO_COMPUTE_CAPACITY"}
     service.answers = [(422, json.dumps(body).encode())]
     with pytest.raises(http.ApiError) as raised:
         http.Api(service.url).call("GET", "/wake_compute")

@@ -348,3 +348,23 @@ def test_a_store_that_the_cluster_brings_is_not_asked(faults: ModuleType) -> Non
     elsewhere = {"sk1": {"remote_storage_endpoint": "https://s3.example.org"}}
     assert faults.questions(machine, topology, elsewhere)["store"]["endpoint"] == "https://s3.example.org"
     assert faults.questions(machine, topology | {"object_store_endpoint": None}, {"sk1": {}})["store"]["bucket"] == "neon"
+
+
+@pytest.mark.parametrize(
+    ("version", "user", "is_refused"),
+    [
+        ("0.5.0", "proc/77/maps", True),
+        ("0.1.0", "etc/systemd/system/safekeeper@1.service", True),
+        ("0.5.0", "a file that starts nothing", False),
+        ("0.6.0", "proc/77/maps", False),
+        ("0.10.0", "proc/77/cmdline", False),
+    ],
+)
+def test_a_release_before_0_6_0_is_refused_while_anything_uses_it(load, tmp_path, version, user, is_refused):
+    release = tmp_path / "opt/neon/release-0123"
+    files = {release / "lib/python3.11/site-packages/neon_services/__init__.py": f'__version__ = "{version}"'}
+    for path, text in (files | {tmp_path / user: f"{release}/bin/python"}).items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    faults = list(load("module_utils/neon_releases.py").too_old(tmp_path))
+    assert [(version in fault, "0.7.0" in fix) for fault, fix in faults] == [(True, True)] * is_refused

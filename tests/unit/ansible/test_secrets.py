@@ -1,25 +1,19 @@
-"""Generated secrets are beside the inventory, encrypted, taken over from .cache, and never generated twice."""
+"""Generated secrets are beside the inventory, encrypted, and never generated twice."""
 
-import json
-import shutil
 import subprocess
 
 import pytest
 from ansible.parsing.vault import VaultLib, VaultSecret
 
 from tests.credentials import Authority
-from tests.unit.ansible.conftest import ROOT
 
 ZONE = "db.test"
 VAULT = VaultLib([("default", VaultSecret(b"password"))])
 
 
 @pytest.fixture
-def plugin(load, tmp_path, monkeypatch):
+def plugin(load, monkeypatch):
     plugin = load("action_plugins/neon_secrets.py")
-    (tmp_path / "clone").mkdir()
-    (tmp_path / "clone/galaxy.yml").touch()
-    monkeypatch.setattr(plugin.vault, "PROJECT", tmp_path / "clone")
     monkeypatch.setattr(plugin.vault, "_vault", lambda: VAULT)
     return plugin
 
@@ -27,7 +21,7 @@ def plugin(load, tmp_path, monkeypatch):
 @pytest.fixture
 def run(plugin, tmp_path):
     def run(*, deployed=False, chains=(), recovering=False):
-        store = plugin.Store(tmp_path / "secrets", [tmp_path / "clone/.cache"])
+        store = plugin.Store(tmp_path / "secrets")
         store.have_secret("app_password", deployed=deployed)
         store.have_authority(store.directory / "certificates" / ZONE, ZONE, list(chains), recovering=recovering)
         store.keep_plain_text_out_of_git()
@@ -40,16 +34,6 @@ def contents(directory):
     return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-def old_cache(load, tmp_path):
-    """What release 0.2.0 leaves in its clone; the certificate of its CA."""
-    cache = tmp_path / "clone/.cache"
-    for directory in ("single-node/secrets", f"certificates/{ZONE}"):
-        (cache / directory).mkdir(parents=True)
-    (cache / "single-node/secrets/app_password").write_text("the old one\n")
-    load("module_utils/neon_authority.py").make(cache / "certificates" / ZONE)
-    return (cache / "certificates" / ZONE / "ca-private.pem").read_text()
-
-
 def test_secrets_are_generated_once_and_encrypted(run, tmp_path):
     first = run()
     files = contents(first.directory)
@@ -58,31 +42,15 @@ def test_secrets_are_generated_once_and_encrypted(run, tmp_path):
     assert b"PRIVATE KEY" in VAULT.decrypt(files[f"certificates/{ZONE}/ca-private.key"])
     second = run(deployed=True, chains=[files[f"certificates/{ZONE}/ca-private.pem"].decode()])
     assert (second.faults, second.notes, second.created, contents(first.directory)) == ([], [], [], files)
-    in_clone = [path for path in (tmp_path / "clone/.cache").rglob("*") if path.is_file() and not path.is_symlink()]
-    assert [path.name for path in in_clone] == ["ca-private.pem"]
 
 
-def test_secrets_of_an_old_clone_are_taken_over(run, load, tmp_path):
-    chain = old_cache(load, tmp_path)
-    before = contents(tmp_path / "clone/.cache")
-    store = run(deployed=True, chains=[chain])
-    files = contents(store.directory)
-    assert not store.faults and sum("is a copy of" in note for note in store.notes) == 2
-    assert VAULT.decrypt(files["app_password"]) == b"the old one\n"
-    assert VAULT.decrypt(files[f"certificates/{ZONE}/ca-private.key"]) == before[f"certificates/{ZONE}/ca-private.key"]
-    assert contents(tmp_path / "clone/.cache") == before, "the way back needs them"
-
-
-def test_a_new_clone_generates_nothing_for_a_cluster_that_runs(run, load, tmp_path):
-    chain = old_cache(load, tmp_path)
-    shutil.rmtree(tmp_path / "clone/.cache")
-    password, authority = run(deployed=True, chains=[chain]).faults
+def test_a_new_clone_generates_nothing_for_a_cluster_that_runs(run, tmp_path):
+    password, authority = run(deployed=True, chains=[Authority(tmp_path, "private").ca_file.read_text()]).faults
     assert "the cluster runs with that secret" in password and "lacks the private CA" in authority
     assert not contents(tmp_path / "secrets")
 
 
-def test_another_ca_is_neither_taken_over_nor_used(run, load, tmp_path):
-    old_cache(load, tmp_path)
+def test_another_ca_is_not_used(run, tmp_path):
     in_use = Authority(tmp_path, "private").ca_file.read_text()
     assert "lacks the private CA" in run(chains=[in_use]).faults[0]
     assert not (tmp_path / "secrets/certificates").exists()
@@ -90,14 +58,11 @@ def test_another_ca_is_neither_taken_over_nor_used(run, load, tmp_path):
     assert "lacks the private CA" in run(chains=[in_use]).faults[0]
 
 
-@pytest.mark.parametrize("old", [False, True])
-def test_preflight_looks_before_it_writes(plugin, load, tmp_path, old):
-    chains = [old_cache(load, tmp_path)] if old else []
-    before = contents(tmp_path)
-    store = plugin.Store(tmp_path / "secrets", [tmp_path / "clone/.cache"], writes=False)
-    store.have_secret("app_password", deployed=old)
-    store.have_authority(store.directory / "certificates" / ZONE, ZONE, chains, recovering=False)
-    assert not store.faults and contents(tmp_path) == before
+def test_preflight_looks_before_it_writes(plugin, tmp_path):
+    store = plugin.Store(tmp_path / "secrets", writes=False)
+    store.have_secret("app_password", deployed=False)
+    store.have_authority(store.directory / "certificates" / ZONE, ZONE, [], recovering=False)
+    assert not store.faults and not contents(tmp_path)
 
 
 def test_a_ca_without_its_key_is_not_replaced(run):
@@ -125,16 +90,3 @@ def test_plain_text_stays_out_of_git_until_it_is_encrypted(run, plugin, monkeypa
     assert [fault for fault in run().faults if "--ask-vault-pass" in fault] == run().faults != []
     monkeypatch.setattr(plugin.vault, "_vault", lambda: VAULT)
     assert not run().notes and committed() == {"ca-private.pem", "ca-private.key", "app_password"}
-
-
-def test_an_old_copy_of_the_single_node_inventory_gets_no_new_password(tmp_path):
-    path = tmp_path / "old/app_password"
-    variables = {
-        "single_node_secrets": str(path.parent),
-        "compute_roles": [{"name": "app", "password": f"{{{{ lookup('ansible.builtin.password', '{path}') }}}}"}],
-    }
-    (tmp_path / "hosts.json").write_text(json.dumps({"computes": {"hosts": {"compute": variables}}}))
-    arguments = json.dumps({"directory": str(tmp_path / "secrets"), "deployed": ["app_password"]})
-    argv = ["ansible", "compute", f"--inventory={tmp_path}/hosts.json", "--module-name=neon_secrets", f"--args={arguments}"]
-    assert "the cluster runs with that password" in subprocess.check_output(argv, cwd=ROOT, text=True)
-    assert not path.exists()

@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from neon_services.control_plane.state.log import ControlLog
-from neon_services.control_plane.state.model import ApiKey
+from neon_services.control_plane.state.people import ApiKey
 from neon_services.ground.remote_storage import open_remote_storage
 from neon_services.mirror.replicator import Replicator
 from neon_services.mirror.restore import choose_point, restore, verify

@@ -12,6 +12,7 @@ import neon_services.pageserver
 from neon_services.ground.errors import ConfigError, CorruptionError
 from neon_services.ground.ids import TenantId
 from neon_services.ground.tls import ClientTls, SslMode
+from neon_services.pageserver.layers.layer_map import LayerMetadata
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.remote_layout import parse_index_generation
 from neon_services.pageserver.layers.shard import TenantShardId
@@ -24,7 +25,7 @@ from neon_services.pageserver.location_config import (
     parse_duration,
 )
 from neon_services.pageserver.main import main
-from neon_services.pageserver.remote.index_part import IndexPart, LayerMetadata
+from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.settings import load_settings
 from tests.credentials import TokenKey
 

@@ -9,7 +9,6 @@ import pytest
 from neon_services.pageserver import settings as pageserver_settings
 from neon_services.proxy import server as proxy_server
 from neon_services.proxy.https.sql_http import BadRequest, read_statement
-from tests import surface
 from tools.reference import limits, pages
 from tools.reference.__main__ import files
 from tools.reference.pages import DIRECTORY, ROOT
@@ -47,13 +46,8 @@ def test_a_stale_page_is_reported_with_the_command_and_then_repaired(tmp_path, m
     assert page.read_text() == fresh
 
 
-def test_metrics_of_the_public_surface_and_of_alerts_are_listed():
+def test_the_metrics_of_alerts_are_listed():
     names = {row[0] for row in rows("metrics.md")}
-    public = [line.split()[1:] for line in surface.listed() if line.startswith("metric ")]
-    listed = {name.removesuffix("_total") for name in names} | names
-    public = [metric for metric in public if metric[1] != "disk_usage_based_eviction"]  # a setting that tests.surface misreads
-    assert public
-    assert not [name for service, name in public if not {name, f"{service}_{name}"} & listed]
     rules = "".join(path.read_text() for path in ROOT.glob("roles/monitoring/*/*") if "alert" in path.name and path.is_file())
     used = set(re.findall(r"\b(?:safekeeper|pageserver|proxy|control_plane|recovery_drill)_[a-z_]+(?=[\[{ )])", rules))
     assert "recovery_drill_success" in used

@@ -21,7 +21,6 @@ from yarl import URL
 from neon_services.control_plane.state.model import Refused
 from neon_services.control_plane.state.users import Identity
 from neon_services.protocols.oidc_settings import OidcSettings, is_private
-from neon_services.protocols.oidc_settings import read_oidc_settings as read_oidc_settings
 
 GROUPS_MAX = 1000  #: of a user
 _ALGORITHMS = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"]

@@ -10,6 +10,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from neon_services.control_plane.api import resources, responses
+from neon_services.control_plane.api.authorization import STATE
 from neon_services.control_plane.api.catalog import add_role
 from neon_services.control_plane.api.copies import Point, branch_off
 from neon_services.control_plane.api.follow.rehearsal import rehearse
@@ -22,7 +23,7 @@ from neon_services.control_plane.api.imports import (
     free_owner_name,
     libraries_to_preload,
 )
-from neon_services.control_plane.api.middleware import STATE, format_time, read_body
+from neon_services.control_plane.api.middleware import format_time, read_body
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.nodes.client import NodeError

@@ -9,9 +9,9 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.authorization import is_read_only, may_read_log
+from neon_services.control_plane.api.authorization import STATE, is_read_only, may_read_log
 from neon_services.control_plane.api.logs.log_records import SEVERITY_NUMBERS, LogRecord, Severity, begins_before, records_of
-from neon_services.control_plane.api.middleware import STATE, query_number, read_body, read_time
+from neon_services.control_plane.api.middleware import query_number, read_body, read_time
 from neon_services.control_plane.api.monitoring import without_passwords
 from neon_services.control_plane.api.paging import page_of
 from neon_services.control_plane.api.services import Services

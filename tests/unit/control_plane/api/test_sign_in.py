@@ -11,9 +11,10 @@ from aiohttp.test_utils import TestClient, TestServer
 from cryptography.hazmat.primitives.asymmetric import ec
 from yarl import URL
 
-from neon_services.control_plane.api.access.oidc import OidcSettings, Provider, challenge_of, read_oidc_settings
+from neon_services.control_plane.api.access.oidc import OidcSettings, Provider, challenge_of
 from neon_services.control_plane.server import make_server
 from neon_services.ground.errors import ConfigError
+from neon_services.protocols.oidc_settings import read_oidc_settings
 from tests.unit.control_plane.api.support import services as services
 
 OAUTH, CONSOLE, CALLBACK, VERIFIER = "/api/v2/oauth", "http://127.0.0.1:9/", "http://127.0.0.1:4711/callback", "v" * 43

@@ -29,7 +29,6 @@ async def as_received(error):
     [
         ("timeline 12 was not found", "", False),
         ("in other words", ErrorCode.TENANT_NOT_ATTACHED, True),
-        ("tenant 12 was not found on this pageserver", "", True),  # from release 0.3.0
         ("tenant 12 was not found on this pageserver", "OF_A_LATER_RELEASE", False),
     ],
 )

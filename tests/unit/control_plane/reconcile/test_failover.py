@@ -9,8 +9,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError, Tokens
-from neon_services.control_plane.nodes.probes import PERIOD_S, Patience, Probed, Probes
-from neon_services.control_plane.reconcile.failover import Failover, Wait
+from neon_services.control_plane.nodes.observations import PERIOD_S, Patience, Probed
+from neon_services.control_plane.nodes.probes import Probes
+from neon_services.control_plane.nodes.verdicts import Wait
+from neon_services.control_plane.reconcile.failover import Failover
 from neon_services.control_plane.reconcile.jobs import Jobs
 from neon_services.control_plane.reconcile.rebalance import Health, choose_moves
 from neon_services.control_plane.reconcile.secondaries import choose_secondary

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from neon_services.control_plane.nodes.probes import Probed
+from neon_services.control_plane.nodes.observations import Probed
 from neon_services.control_plane.reconcile import running_notes
 from neon_services.control_plane.reconcile.running_notes import KEY, keep_running, read_running
 from neon_services.control_plane.state.log import encode_object

@@ -5,11 +5,12 @@ from pathlib import Path
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
 from neon_services.pageserver.compaction.image_creation import create_image_layers
+from neon_services.pageserver.layers.layer_map import LayerMetadata
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
-from neon_services.pageserver.remote.index_part import IndexPart, LayerMetadata
+from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.timeline.timeline import Timeline
 from tests.unit.pageserver.engine_fixtures import INITDB_LSN
 

@@ -17,8 +17,7 @@ export async function signInServer() {
   try {
     return await (await send(`${OAUTH}/.well-known/openid-configuration`, { method: "GET" })).json();
   } catch (error) {
-    // A control plane of an earlier release wants a key for every path.
-    if ([401, 404].includes(/** @type {{status: number}} */ (error).status)) return null;
+    if (/** @type {{status: number}} */ (error).status === 404) return null;
     throw error;
   }
 }
