@@ -1,7 +1,7 @@
 /*
  * Reads pages of relations, and the histories of any keys, at any LSN and in any thread: see read/thread_reads.py.
  *
- * Invariant: what is read here is what read/oracle.py finds.  A read that lacks something (an open layer, a block in the bucket,
+ * Invariant: what is read here is what simulation/page_search.py finds.  A read that lacks something (an open layer, a block in the bucket,
  * a redo helper, an ancestor's WAL) is left, and the call says what it lacks.  A page whose records a thread cannot apply is
  * left, too; Python then asks for its history.
  */

@@ -1,5 +1,5 @@
 /*
- * Collects the history of a key from the layers of a timeline and its ancestors, as read/oracle.py does.
+ * Collects the history of a key from the layers of a timeline and its ancestors, as simulation/page_search.py does.
  *
  * Python fills these structures and owns their memory: see read/published_view.py.  All calls are made inside an epoch.
  */

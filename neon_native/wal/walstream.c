@@ -226,6 +226,7 @@ advance(WalStream *stream, uint64_t n)
 	if (stream->pending_end != 0 && stream->position >= stream->pending_end)
 	{
 		stream->record_end_lsn = stream->pending_end;
+		stream->record_start_lsn = stream->record_lsn;
 		stream->pending_end = 0;
 	}
 }

@@ -52,6 +52,7 @@ struct WalStream
 {
 	uint64_t	position;		/* LSN of the next input byte */
 	uint64_t	record_end_lsn; /* end of the last complete record; never above position */
+	uint64_t	record_start_lsn;	/* start of that record; 0 before the first */
 
 	const WalSink *sink;
 	void	   *owner;

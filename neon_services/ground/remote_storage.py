@@ -6,10 +6,9 @@ endpoint?, concurrency_limit?, profile?}``. Credentials come from where boto3 lo
 where ``keys`` is the table of the storage with the data keys, if that is another one.
 """
 
+import tomllib
 from pathlib import Path
 from typing import Any
-
-import tomli
 
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.storage.directory import LocalFsStorage
@@ -35,8 +34,8 @@ __all__ = [
 def parse_remote_storage_option(text: str) -> dict[str, Any]:
     """Read the TOML inline table of a command-line option such as ``{local_path='/srv/x'}``. Raises ConfigError."""
     try:
-        return tomli.loads(f"remote_storage = {text}")["remote_storage"]
-    except tomli.TOMLDecodeError as error:
+        return tomllib.loads(f"remote_storage = {text}")["remote_storage"]
+    except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"--remote-storage: not a TOML inline table ({error}): {text!r}") from error
 
 

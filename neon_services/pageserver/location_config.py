@@ -5,12 +5,12 @@ Invariant: a generation never goes down: what is on disk was attached before, an
 
 import dataclasses
 import sys
+import tomllib
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import msgspec
-import tomli
 import tomli_w
 
 from neon_services.ground.disk import REAL_DISK, Disk, read_file
@@ -231,7 +231,7 @@ class LocationConf:
         """Read ``config-v1``. Raises CorruptionError naming the file and what is wrong, FileNotFoundError."""
         path = directory / CONFIG_NAME
         try:
-            table = tomli.loads(read_file(disk, path, sys.maxsize).decode())
+            table = tomllib.loads(read_file(disk, path, sys.maxsize).decode())
             (kind, detail), shard = next(iter(table["mode"].items())), table["shard"]
             return cls(
                 mode="Attached" + detail["attach_mode"] if kind == "Attached" else "Secondary",
@@ -243,7 +243,7 @@ class LocationConf:
                 stripe_size=int(shard.get("stripe_size", 0)),
             )
         except (
-            tomli.TOMLDecodeError,
+            tomllib.TOMLDecodeError,
             UnicodeDecodeError,
             KeyError,
             TypeError,

@@ -8,11 +8,11 @@ are warned about and counted, as Neon does.
 import logging
 import os
 import sys
+import tomllib
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
-import tomli
 from msgspec import Meta, Struct
 
 from neon_services.ground.auth import KeyRing, TokenSource
@@ -156,10 +156,10 @@ class _File(Struct):
 
 def _read(path: Path) -> dict[str, Any]:
     try:
-        return tomli.loads(path.read_text())
+        return tomllib.loads(path.read_text())
     except FileNotFoundError:
         raise ConfigError(f"{path} does not exist: create it, or point -D at the pageserver's working directory") from None
-    except (tomli.TOMLDecodeError, UnicodeDecodeError) as error:
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} is not valid TOML: {error}") from error
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error

@@ -1,6 +1,6 @@
 """How a pageserver asks a safekeeper for plain or for interpreted WAL: options in the startup packet of its connection.
 
-Interpreted WAL is what the records do to pages, and only to those of one shard (interpreted_wal.py). The option ``protocol`` is
+Interpreted WAL is what the records do to pages, and only to those of one shard (wal/interpreted_encoding.py). The option ``protocol`` is
 JSON: ``{"type":"vanilla"}`` for plain WAL, as when it is missing, or ``{"type":"interpreted","args":{"format":"protobuf" or
 "bincode","compression":null or {"zstd":{"level":n}}}}``. That one needs ``shard_count``, ``shard_number`` and
 ``shard_stripe_size``, too (a tenant that is not sharded: 0, 0 and any size).
@@ -49,19 +49,6 @@ def parse_protocol_options(options: Mapping[str, str]) -> InterpretedProtocol | 
     except ValueError as error:
         raise BadProtocolOption(str(error)) from error
     return InterpretedProtocol(*protocol, shard)
-
-
-def format_protocol_options(protocol: InterpretedProtocol) -> dict[str, str]:
-    """The options that ask for this: the inverse of ``parse_protocol_options``."""
-    compression = None if protocol.zstd_level is None else {"zstd": {"level": protocol.zstd_level}}
-    args = {"format": protocol.format, "compression": compression}
-    shard = protocol.shard
-    return {
-        "protocol": json.dumps({"type": "interpreted", "args": args}, separators=(",", ":")),
-        "shard_count": str(shard.count),
-        "shard_number": str(shard.number),
-        "shard_stripe_size": str(shard.stripe_size),
-    }
 
 
 def _number(name: str, text: str) -> int:

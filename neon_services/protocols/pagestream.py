@@ -66,13 +66,6 @@ class Response:
         return self.payload.split(b"\0", 1)[0].decode("utf-8", "replace") if self.tag == ERROR_RESPONSE else None
 
 
-def encode_request(request: Request, version: int) -> bytes:
-    """The payload of one CopyData message."""
-    lsns = (request.request_lsn, request.not_modified_since)
-    identity = (request.reqid, *lsns) if version == V3 else lsns
-    return _HEADERS[version].pack(request.tag, *identity) + _BODIES[request.tag].pack(*request.body)
-
-
 def parse_request(message: bytes | memoryview, version: int) -> Request:
     """Read a request. Raises ProtocolViolation when the tag is unknown or the length is not exactly right."""
     header = _HEADERS[version]

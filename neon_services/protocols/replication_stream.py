@@ -99,14 +99,6 @@ def pack_interpreted_header(streaming_lsn: int, commit_lsn: int) -> bytes:
     return _INTERPRETED.pack(b"0", streaming_lsn, commit_lsn)
 
 
-def pack_hot_standby_feedback(feedback: HotStandbyFeedback) -> bytes:
-    """An 'h' message; the 64-bit transaction ids are split into epoch and id."""
-    xmin, catalog_xmin = feedback.xmin, feedback.catalog_xmin
-    return _HOT_STANDBY.pack(
-        b"h", feedback.ts_us, xmin & 0xFFFF_FFFF, xmin >> 32, catalog_xmin & 0xFFFF_FFFF, catalog_xmin >> 32
-    )
-
-
 def pack_pageserver_feedback(feedback: PageserverFeedback) -> bytes:
     """A 'z' message."""
     blob = feedback.pack()
@@ -131,19 +123,6 @@ def parse_sender_message(body: memoryview | bytes) -> SenderMessage:
         _, wal_end_lsn, send_time_us, reply_requested = _exact(body, _KEEPALIVE, "keepalive")
         return Keepalive(wal_end_lsn, send_time_us, bool(reply_requested))
     raise ProtocolViolation(f"unknown message {tag!r} from the WAL sender")
-
-
-def parse_interpreted_message(body: memoryview | bytes) -> InterpretedWal | Keepalive:
-    """What a sender of interpreted WAL sent. InterpretedWal keeps a view of ``body``."""
-    if bytes(body[:1]) == b"0":
-        if len(body) < _INTERPRETED.size:
-            raise ProtocolViolation(f"interpreted WAL is truncated at {len(body)} bytes")
-        _, streaming_lsn, commit_lsn = _INTERPRETED.unpack_from(body)
-        return InterpretedWal(streaming_lsn, commit_lsn, body[_INTERPRETED.size :])
-    message = parse_sender_message(body)
-    if isinstance(message, XLogData):
-        raise ProtocolViolation("vanilla WAL in a stream of interpreted WAL")
-    return message
 
 
 def parse_receiver_message(body: memoryview | bytes) -> ReceiverMessage:

@@ -16,6 +16,7 @@ from neon_services import __version__
 from neon_services.ground.cluster_epoch import wait_for_end
 from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import ConfigError
+from neon_services.ground.libraries import load_native
 from neon_services.ground.net import parse_endpoint, parse_host_port
 from neon_services.ground.process import (
     PidFile,
@@ -310,6 +311,7 @@ async def _serve(arguments: argparse.Namespace, servers: list[SafekeeperServer])
         print(f"safekeeper {node_id} is initialized in {datadir}")
         return 0
     config = read_config(arguments, datadir, node_id)
+    load_native()  # without its WAL scanner, the safekeeper would start and then refuse every timeline
     give_back_large_buffers(reused_bytes=256 << 10)  # messages of WAL, but not whole segments on their way to the bucket
     server = SafekeeperServer(config)
     servers.append(server)

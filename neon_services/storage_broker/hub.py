@@ -116,8 +116,3 @@ class Hub:
         channel.receivers.discard(receiver)
         if ttid is not None and not channel.receivers:
             del channels[ttid]
-
-    @property
-    def timeline_channels(self) -> int:
-        """How many timelines somebody listens to."""
-        return len(self._timelines)

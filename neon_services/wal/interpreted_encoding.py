@@ -1,4 +1,4 @@
-"""The payload of a message of interpreted WAL, from columns: byte for byte what protocols/interpreted_wal.py writes.
+"""The payload of a message of interpreted WAL, from columns: byte for byte what the tests' reference codec writes.
 
 All sizes are computed first, then every field is scattered to its place with one numpy call for all records, so that a record
 costs a microsecond or two; only the bytes of values and metadata are copied one by one.
@@ -7,9 +7,9 @@ costs a microsecond or two; only the bytes of values and metadata are copied one
 from collections.abc import Callable
 
 import numpy as np
+import zstandard
 
 from neon_services.protocols.interpreted_options import PROTOBUF
-from neon_services.protocols.interpreted_wal import compress
 from neon_services.protocols.page_keys import PAGE_SIZE, U64Array
 from neon_services.protocols.sharding import ShardIdentity
 from neon_services.wal.interpret import I64Array, InterpretedBatch
@@ -220,3 +220,8 @@ def _lay_bincode(selection: Selection, next_lsn: int, start_lsn: int) -> _Laid:
     _scatter(out, entry_at[has_bytes], values[has_bytes], _VALUE_BYTES)
     _scatter(out, entry_at[~has_bytes], values[~has_bytes], _OBSERVED_BYTES)
     return out, metadata_at, raw_at
+
+
+def compress(payload: bytes | memoryview, zstd_level: int) -> bytes:
+    """A zstd frame; level 0 is zstd's own default."""
+    return zstandard.ZstdCompressor(level=zstd_level or 3).compress(payload)

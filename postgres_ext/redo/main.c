@@ -7,7 +7,6 @@
 
 #include <dlfcn.h>
 #include <signal.h>
-#include <stdarg.h>
 #include <stdio.h>
 #include <sys/prctl.h>
 #include <sys/resource.h>
@@ -17,24 +16,6 @@ typedef int (*MainFunction) (int, char **, char **);
 typedef int (*StartFunction) (MainFunction, int, char **, void (*) (void), void (*) (void), void (*) (void), void *);
 
 extern int	__libc_start_main(MainFunction, int, char **, void (*) (void), void (*) (void), void (*) (void), void *);
-
-/* One line to stderr and exit; the service logs it. */
-void
-die(const char *format,...)
-{
-	char		text[512];
-	va_list		args;
-	int			len;
-
-	va_start(args, format);
-	len = vsnprintf(text, sizeof(text) - 1, format, args);
-	va_end(args);
-	len = Min(len, (int) sizeof(text) - 2);
-	text[len++] = '\n';
-	if (write(STDERR_FILENO, text, len) < 0)
-		_exit(4);
-	_exit(3);
-}
 
 static int
 redo_main(int argc, char **argv, char **envp)

@@ -121,7 +121,7 @@ typedef struct MaskRequest
 	char		page[BLCKSZ];
 } MaskRequest;
 
-/* main.c */
+/* die.c */
 extern void die(const char *format, ...) pg_attribute_printf(1, 2) __attribute__((noreturn));
 
 /* boot.c */

@@ -13,6 +13,7 @@ from aiohttp.streams import EMPTY_PAYLOAD
 from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
+from neon_services.control_plane.api.access.keys import KeyBody, add_key, make_key
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.attachments import Attachments
@@ -24,6 +25,7 @@ from neon_services.control_plane.reconcile.chains import shorten_chains
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.server import make_server
 from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.model import State
 from neon_services.control_plane.state.secrets import PasswordSeal
 from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.ground.supervision import supervise
@@ -147,3 +149,8 @@ class Host:
             reply((0, None))
         else:
             self.process.arrive(method, path, body, reply)
+
+
+def add_api_key(state: State, key: str, name: str, *, project: str = "", read_only: bool = False, after: int = 0) -> int:
+    """Add a key that has no role, expiry or user to a draft; its id. Raises Refused, Missing."""
+    return add_key(state, make_key(key, KeyBody(name, project, read_only)), after)

@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
-from neon_services.control_plane.api.access.keys import add_api_key
 from neon_services.control_plane.reconcile import plans, rebalance
 from neon_services.control_plane.state import log as control_log
 from neon_services.control_plane.state import secrets
@@ -26,7 +25,7 @@ from simulation.control_plane.network import LATE_MAX_S, Answer, Network, Reply
 from simulation.control_plane.nodes import ComputeHost, Node
 from simulation.control_plane.operator import Operator
 from simulation.control_plane.pageservers import Pageserver, Stored
-from simulation.control_plane.process import API_KEY, Host
+from simulation.control_plane.process import API_KEY, Host, add_api_key
 from simulation.control_plane.profile import Profile, Stats
 from simulation.control_plane.safekeepers import Name, Safekeeper, commit
 from simulation.schedule import Schedule

@@ -37,7 +37,6 @@ from neon_services.pageserver.location_config import TENANT_CONF, LocationConf, 
 from neon_services.pageserver.maintenance import scheduler
 from neon_services.pageserver.maintenance.eviction import evict_when_due
 from neon_services.pageserver.maintenance.scheduler import Housekeeper
-from neon_services.pageserver.read.oracle import search_timeline
 from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.settings import DiskLimits
 from neon_services.pageserver.tenants.manager import TenantManager
@@ -48,6 +47,7 @@ from simulation.bucket import BucketClient, BucketFaults
 from simulation.disk import SimulatedDisk
 from simulation.file_system import DiskFaults, SimulatedFileSystem
 from simulation.loop import SimulatedLoop
+from simulation.page_search import search_timeline
 from simulation.page_store.bucket import PageStoreBucket
 from simulation.schedule import Schedule
 from simulation.soak.light_use import INITDB_LSN, LightUse, Redo, Tables, initialise

@@ -21,10 +21,10 @@ from pathlib import Path
 import aiohttp
 from aiohttp import web
 
-from neon_services.control_plane.api.access.keys import add_api_key
 from neon_services.control_plane.state import model
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.local.processes import SCRIPTS
+from simulation.control_plane.process import add_api_key
 from tests.benchmarks.pageserver_work import processor_s
 from tests.benchmarks.slow_bucket import LATENCY_S
 from tests.benchmarks.table import row

@@ -21,7 +21,7 @@ from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn
 from neon_services.local import services
 from neon_services.pageserver.layers.values import IMAGE, ValueBatch
 from neon_services.pageserver.maintenance.repair import scrub_timeline
-from neon_services.safekeeper.offload.partial_backup import back_up_partial, collect_garbage, send_partial
+from neon_services.safekeeper.offload.partial_backup import collect_garbage, send_partial
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from neon_services.storage_scrubber.probe import probe
 from tests.s3_store import ENVIRONMENT, Store, running_store, slow_bucket
@@ -29,6 +29,7 @@ from tests.support.control_plane_support import Project, running_whole
 from tests.support.mirror_support import Mirrored
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 from tests.unit.safekeeper.offload import support
+from tests.unit.safekeeper.offload.support import back_up_partial
 
 PRICES = {"GetObject": 4e-7, "DeleteObjects": 0}
 MIB = 1 << 20

@@ -23,7 +23,7 @@ def test_sanitizers_find_nothing(corpus: list[Path], fuzzers: Path) -> None:
 _CHILD = """
 import random, struct, sys
 from neon_services.wal.decoder import WalDecoder, WalDecodeError
-from neon_services.wal.oracle import OracleDecoder
+from tests.support.wal_oracle import OracleDecoder
 
 rng = random.Random(int(sys.argv[1]))
 survived = differed = 0

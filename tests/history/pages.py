@@ -23,8 +23,9 @@ from neon_services.pageserver.keys import (
     RelTag,
 )
 from neon_services.protocols import pgclient
-from neon_services.protocols.pagestream import GET_PAGE, V2, Request, encode_request, parse_response
+from neon_services.protocols.pagestream import GET_PAGE, V2, Request, parse_response
 from neon_services.wal.redo_helper import RedoHelper
+from tests.support.client_messages import encode_request
 from tests.support.cluster import Cluster
 
 Files = dict[str, bytes]

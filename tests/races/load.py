@@ -23,6 +23,7 @@ from neon_services.pageserver.layers.values import IMAGE, NATIVE, WAL
 from neon_services.pageserver.read.thread_stream import ThreadStream
 from neon_services.protocols import pagestream
 from neon_services.protocols.pgwire import copy_data
+from tests.support.client_messages import encode_request
 from tests.unit.pageserver.page_service.fake_helper import redo
 from tests.unit.pageserver.page_service.thread_fixtures import BLOCKS, FORGETFUL, TAG, block_keys, row, thread_engine, write
 
@@ -52,7 +53,7 @@ class Load:
         """Blocking: requests that are there already, so that the thread stays in C for long."""
         blocks = rng.choices(range(BLOCKS), k=200)
         requests = (pagestream.Request(pagestream.GET_PAGE, LATEST, 8, (*TAG, block), 1) for block in blocks)
-        received = b"".join(copy_data(pagestream.encode_request(request, pagestream.V3)) for request in requests)
+        received = b"".join(copy_data(encode_request(request, pagestream.V3)) for request in requests)
         (ours, theirs), served = socket.socketpair(), ctypes.c_uint64()
         with ours, theirs, ThreadPoolExecutor(1) as client:
             reading = client.submit(ours.makefile("rb").read)

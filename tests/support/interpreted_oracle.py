@@ -17,8 +17,8 @@ from neon_services.pageserver.layers.native_records import (
 from neon_services.pageserver.layers.values import IMAGE, NATIVE, TOMBSTONE, WAL, WAL_INIT, ValueBatch
 from neon_services.protocols import interpreted_metadata as md
 from neon_services.protocols.bincode import I64, U32, Cursor, List
-from neon_services.protocols.interpreted_wal import InterpretedRecord
 from neon_services.protocols.page_keys import HEAP_BLOCKS_PER_VM_PAGE, RelTag
+from tests.support.interpreted_codec import InterpretedRecord
 from tests.support.interpreted_support import RealWal
 
 Place = tuple[int, int]  # key, LSN

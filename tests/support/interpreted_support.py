@@ -13,23 +13,20 @@ from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.values import ValueBatch
 from neon_services.pageserver.read.reconstruct import Reconstructor
-from neon_services.pageserver.tenants.bootstrap import import_stopped_cluster, run_initdb
-from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
+from neon_services.pageserver.tenants.bootstrap import run_initdb
+from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols import pgclient
 from neon_services.protocols.feedback import PageserverFeedback
-from neon_services.protocols.interpreted_options import InterpretedProtocol, format_protocol_options
-from neon_services.protocols.interpreted_wal import InterpretedRecord, decode
-from neon_services.protocols.replication_stream import (
-    InterpretedWal,
-    Keepalive,
-    pack_pageserver_feedback,
-    parse_interpreted_message,
-)
+from neon_services.protocols.interpreted_options import InterpretedProtocol
+from neon_services.protocols.replication_stream import InterpretedWal, Keepalive, pack_pageserver_feedback
 from neon_services.wal.decoder import WalDecoder
 from neon_services.wal.redo import RedoPool
-from neon_services.wal.scanner import find_end_of_wal
+from tests.support.client_messages import format_protocol_options, parse_interpreted_message
+from tests.support.interpreted_codec import InterpretedRecord, decode
+from tests.support.memory_timeline import import_stopped_cluster, in_memory_timeline
 from tests.support.real_postgres import PG_BIN, PG_MAJOR, RealPostgres, give_to_postgres
 from tests.support.safekeeper_support import Node
+from tests.support.wal_end import find_end_of_wal
 
 WORKLOAD = Path(__file__).with_name("ingest_workload.sql")
 # what the workload of the ingest tests has not

@@ -19,7 +19,7 @@ import numpy as np
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, parse_segment_file_name
 from neon_services.wal.control_data import ControlFile
 from neon_services.wal.decoder import REF_FPI, REF_WILL_INIT, WalBatch, WalDecoder
-from neon_services.wal.scanner import find_end_of_wal
+from tests.support.wal_end import find_end_of_wal
 
 RM_SMGR, RM_DBASE = 2, 4
 SMGR_TRUNCATE, DBASE_CREATE_FILE_COPY = 0x20, 0x00

@@ -252,10 +252,6 @@ class LayerFile:
         position = rows["block"].astype(np.uint64) << np.uint64(32) | rows["offset"]
         return Rows(rows["key_hi"], rows["key_lo"], rows["lsn"], rows["kind"], position, rows["length"])
 
-    def read_data(self, numbers: list[int]) -> list[bytes]:
-        """The contents of data blocks; ``numbers`` ascend."""
-        return self._load_now(_DATA, numbers)
-
     def read_stored(self, numbers: np.ndarray) -> StoredBlocks:
         """Data blocks as they are stored, checked; ``numbers`` ascend."""
         file, (_, stored, raw, crc) = OpenFile(self.path, self._disk), self._places(_DATA)

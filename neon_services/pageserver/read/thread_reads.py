@@ -217,12 +217,6 @@ class ThreadReads:
             values[number] = value
         return values
 
-    async def open_layers(self) -> None:
-        """Let threads read all local layers of this timeline, without waiting for a read to need them."""
-        for layer in self._timeline.layer_map.layers:
-            if layer.resident:
-                await layer.open_for_threads()
-
     async def _pages(
         self,
         pinned: PinnedRead,

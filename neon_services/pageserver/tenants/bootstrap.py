@@ -149,14 +149,6 @@ def unprivileged_user(directory: Path) -> pwd.struct_passwd | None:
     return user
 
 
-async def import_stopped_cluster(data: Path, pg_version: int, make: Callable[[Lsn], Timeline]) -> Timeline:
-    """Import a cleanly stopped data directory whose last record is its checkpoint."""
-    control, record = await asyncio.to_thread(_read_stopped_cluster, data)
-    timeline = make(control.checkpoint_lsn)
-    await import_state(timeline, data, control, record, first_lsn=control.checkpoint_lsn)
-    return timeline
-
-
 def _read_stopped_cluster(data: Path) -> tuple[ControlFile, bytes]:
     """Its control file and its checkpoint record."""
     control = ControlFile.parse((data / "global/pg_control").read_bytes())

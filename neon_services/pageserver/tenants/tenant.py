@@ -278,11 +278,6 @@ class Tenant(TenantTimelines):
         self.refuse_if_superseded(timeline)
         self._delete_in_background(timeline)
 
-    async def deletion_done(self, timeline_id: TimelineId) -> None:
-        """Return when a deletion that is under way has finished."""
-        if timeline_id in self._deleting:
-            await asyncio.shield(self._deleting[timeline_id])
-
     def _delete_in_background(self, timeline: Timeline) -> None:
         task = supervise("deleting a timeline", partial(self._delete, timeline), subject=str(timeline))
         self._deleting[timeline.timeline_id] = task

@@ -15,7 +15,6 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -25,15 +24,13 @@ import msgspec
 import numpy as np
 
 from neon_services.ground.errors import Cancelled, NeonError, invariant
-from neon_services.ground.ids import TenantId, TimelineId
+from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
 from neon_services.pageserver.layers.layer_map import Draft, LayerMap
-from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import MissingKey, U8Array, U64Array, ValueBatch
 from neon_services.pageserver.location_config import TenantConf
 from neon_services.pageserver.read.ancestry import keys_in_range
@@ -491,33 +488,3 @@ class Timeline:
     def in_memory_layers(self) -> list[InMemoryLayer]:
         """Open and frozen layers, newest first."""
         return self._flusher.frozen if self._open.layer is None else [self._open.layer, *self._flusher.frozen]
-
-
-def in_memory_timeline(
-    pg_version: int,
-    initdb_lsn: Lsn,
-    *,
-    reconstructor: Reconstructor | None = None,
-    ancestor: Timeline | None = None,
-    ancestor_lsn: Lsn = INVALID_LSN,
-) -> Timeline:
-    """A timeline that never freezes a layer, without files or remote storage; for tests of what is built on timelines."""
-    threads = ThreadPoolExecutor(1)
-    never = TenantConf({"checkpoint_distance": 1 << 62, "checkpoint_timeout": "52 weeks"})
-    resources = TimelineResources(
-        LayerEnvironment(LruCache(1 << 20), threads, threads, threads),
-        reconstructor or Reconstructor(),
-        Path("/dev/null"),
-        never,
-    )
-    owner = LayerOwner(TenantShardId(TenantId.generate()), TimelineId.generate(), 1)
-    index = IndexPart(
-        disk_consistent_lsn=ancestor_lsn,
-        prev_record_lsn=None,
-        ancestor_timeline=None if ancestor is None else ancestor.timeline_id,
-        ancestor_lsn=ancestor_lsn,
-        latest_gc_cutoff_lsn=initdb_lsn,
-        initdb_lsn=initdb_lsn,
-        pg_version=pg_version,
-    )
-    return Timeline(owner, index, resources, ancestor)

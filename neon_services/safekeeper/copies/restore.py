@@ -43,7 +43,6 @@ from neon_services.safekeeper.log.remote_wal import READ_CHUNK_BYTES, Offloaded,
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import Timelines
 from neon_services.wal import framing
-from neon_services.wal.oracle import OracleDecoder
 from neon_services.wal.records import WalDecodeError, check_segment_size
 from neon_services.wal.scanner import WalScanner
 
@@ -302,13 +301,10 @@ class _Chain:
         """The log up to the end of the last full segment; a record that is cut there is declared void."""
         begin = Lsn(self.tail * self.size)
         self._check_start(self.start)
-        if self._scanner(self.start).record_end_lsn == begin:
+        if (scanner := self._scanner(self.start)).record_end_lsn == begin:
             return RestoredLog(self.start, begin)
         header = framing.parse_page_header(self.before)
         major = major_of(header)
-        scan_from = max(begin - self.size, self.start)
-        records = OracleDecoder(scan_from, major, segment_size=self.size).feed(self.before[scan_from - begin :]).records
-        previous = int(records["start_lsn"][-1]) if len(records) else 0
         page = framing.build_page_header(
             begin,
             pg_major=major,
@@ -316,7 +312,7 @@ class _Chain:
             segment_size=self.size,
             info=framing.XLP_FIRST_IS_OVERWRITE_CONTRECORD,
         )
-        content = page + framing.build_record(framing.RM_XLOG, _XLOG_NOOP, b"", prev_lsn=previous)
+        content = page + framing.build_record(framing.RM_XLOG, _XLOG_NOOP, b"", prev_lsn=scanner.record_start_lsn)
         return RestoredLog(self.start, Lsn(begin + len(content)), content)
 
     def _scanner(self, start: Lsn) -> WalScanner:

@@ -235,7 +235,7 @@ class WalStore:
         Whoever gets it sets ``revoke_lane``, and reports by appended() or append_failed() before it calls anything else here.
         """
         scanner, descriptor = self._scanner, self._descriptor
-        if self._plain_end <= self._write_lsn or scanner is None or scanner.handle is None or descriptor is None:
+        if self._plain_end <= self._write_lsn or scanner is None or descriptor is None:
             return None
         return PlainWrites(scanner.handle, descriptor, Lsn(self._segment * self._segment_size), self._plain_end)
 

@@ -19,7 +19,7 @@ import itertools
 import logging
 from dataclasses import replace
 
-from neon_services.ground.errors import CorruptionError, NeonError
+from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn, segment_file_name
 from neon_services.safekeeper import metrics
 from neon_services.safekeeper.log.control_file import DELETING, IN_PROGRESS, UPLOADED, PartialSegment
@@ -142,16 +142,6 @@ def garbage(segments: Segments) -> list[str]:
 def forget(segments: Segments, names: list[str]) -> Segments:
     """When they are deleted."""
     return tuple(part for part in segments if part.status != DELETING or part.name not in names)
-
-
-async def back_up_partial(timeline: Timeline) -> None:
-    """Send the log's end, then delete what that replaces. Raises NeonError, OSError. See Timeline.unbroken()."""
-    try:
-        await send_partial(timeline)
-    except NeonError:
-        await collect_garbage(timeline)
-        raise
-    await collect_garbage(timeline)
 
 
 async def send_partial(timeline: Timeline, *, whole: bool = False, verify: bool = True) -> None:

@@ -145,12 +145,6 @@ neon_page_is_zero(const char *page)
 /* ---- readahead.c: which pages follow a miss */
 #define NEON_MAP_PAGE_BLOCKS	((BLCKSZ - MAXALIGN(SizeOfPageHeaderData)) * BITS_PER_BYTE / BITS_PER_HEAPBLOCK)	/* of a visibility map */
 
-extern BlockNumber (*neon_parallel_chunk_end) (const NeonMapEntry *entry, BlockNumber block);
-extern bool neon_read_ahead(NeonMapEntry *entry, BlockNumber block, bool was_requested, bool was_hinted);
-extern void neon_learn_cost(double took_us, uint64 asked);
-extern bool neon_must_fetch(const NeonMapEntry *entry, BlockNumber block);
-
-/* ---- ring.c: pages on their way */
 typedef enum NeonReason
 {
 	NEON_GUESS,
@@ -158,6 +152,13 @@ typedef enum NeonReason
 	NEON_PROBE					/* the same, and the next probe requests what follows: a guess would only add waste */
 } NeonReason;
 
+extern BlockNumber (*neon_parallel_chunk_end) (const NeonMapEntry *entry, BlockNumber block);
+typedef bool (*NeonRequester) (NeonMapEntry *entry, BlockNumber block, NeonReason reason);
+extern bool neon_read_ahead(NeonMapEntry *entry, BlockNumber block, bool was_requested, bool was_hinted, NeonRequester request);
+extern void neon_learn_cost(double took_us, uint64 asked);
+extern bool neon_must_fetch(const NeonMapEntry *entry, BlockNumber block);
+
+/* ---- ring.c: pages on their way */
 extern const char *neon_fetch(NeonMapEntry *entry, BlockNumber block);
 extern uint32 neon_keep_fetched(bool may_wait);
 extern void neon_drop_fetched(void);

@@ -9,7 +9,8 @@ from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.remote_layout import initdb_key
 from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.tenants.bootstrap import bootstrap_timeline
-from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
+from neon_services.pageserver.timeline.timeline import Timeline
+from tests.support.memory_timeline import in_memory_timeline
 from tests.support.real_postgres import PG_BIN, PG_MAJOR, give_to_postgres
 
 

@@ -11,7 +11,7 @@ from neon_services.wal.decoder import WalDecoder
 from neon_services.wal.full_pages import full_pages
 from neon_services.wal.record_kinds import are_page_images
 from neon_services.wal.redo import RedoPool, RedoRequest
-from neon_services.wal.scanner import find_end_of_wal
+from tests.support.wal_end import find_end_of_wal
 from tests.unit.pageserver.ingest.wal_builder import empty_timeline
 from tests.unit.wal.stock_postgres import bin_dir, stock_postgres
 

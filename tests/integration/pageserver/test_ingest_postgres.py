@@ -19,15 +19,16 @@ from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.page_service.basebackup import BasebackupOptions, basebackup
 from neon_services.pageserver.read.reconstruct import Reconstructor
-from neon_services.pageserver.tenants.bootstrap import import_stopped_cluster, run_initdb
+from neon_services.pageserver.tenants.bootstrap import run_initdb
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.relations import Relations
-from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
+from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.decoder import WalDecodeError, WalDecoder
 from neon_services.wal.redo import RedoPool
 from neon_services.wal.redo_helper import RedoHelper
 from tests.support.exported import unpack
 from tests.support.ingest_compare import ManagerOfRelation, compare_slru, compare_with_disk
+from tests.support.memory_timeline import import_stopped_cluster, in_memory_timeline
 from tests.support.real_postgres import PG_BIN, PG_MAJOR, RealPostgres, give_to_postgres
 
 pytestmark = [pytest.mark.postgres]

@@ -30,6 +30,7 @@ from neon_services.protocols.pagestream import Request
 from neon_services.wal import framing
 from neon_services.wal.control_data import ControlFile, DBState
 from tests.credentials import TokenKey
+from tests.support.client_messages import encode_request
 from tests.support.real_postgres import PG_BIN, PG_MAJOR, give_to_postgres
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 
@@ -134,7 +135,7 @@ async def test_a_token_of_another_tenant_reads_no_page(timeline: Timeline, tmp_p
 async def ask(client: pgclient.PgClient, version: int, *requests: Request) -> list[pagestream.Response]:
     """Pipelined requests and their responses."""
     for request in requests:
-        client.send_copy_data(pagestream.encode_request(request, version))
+        client.send_copy_data(encode_request(request, version))
     answers = []
     for _ in requests:
         async with asyncio.timeout(10):

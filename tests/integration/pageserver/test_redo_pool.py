@@ -20,7 +20,7 @@ from neon_services.ground.lsn import LONG_PAGE_HEADER, WAL_SEGMENT_SIZE
 from neon_services.wal import framing, redo, redo_helper
 from neon_services.wal.decoder import REF_FPI, REF_WILL_INIT, WalDecoder
 from neon_services.wal.redo import RedoHelper, RedoPool, RedoRequest, RedoResult, RedoStatus, TenantPools
-from neon_services.wal.scanner import find_end_of_wal
+from tests.support.wal_end import find_end_of_wal
 from tests.unit.wal.stock_postgres import bin_dir, stock_postgres
 from tests.waiting import eventually, is_running
 

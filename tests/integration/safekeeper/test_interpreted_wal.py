@@ -15,11 +15,12 @@ import pytest_asyncio
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import format_lsn, skip_page_header
 from neon_services.protocols import pgwire
-from neon_services.protocols.interpreted_options import BINCODE, PROTOBUF, InterpretedProtocol, format_protocol_options
+from neon_services.protocols.interpreted_options import BINCODE, PROTOBUF, InterpretedProtocol
 from neon_services.protocols.pgwire import ServerError
 from neon_services.protocols.sharding import ShardIdentity
 from neon_services.wal.redo import RedoPool
 from tests import seeds
+from tests.support.client_messages import format_protocol_options
 from tests.support.cluster import http
 from tests.support.interpreted_oracle import Ingested, compare_metadata, compare_values
 from tests.support.interpreted_support import RealWal, Receiver, make_real_wal, signature

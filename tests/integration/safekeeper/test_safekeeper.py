@@ -15,7 +15,6 @@ from neon_services.protocols.replication_stream import (
     Keepalive,
     StandbyStatus,
     XLogData,
-    pack_hot_standby_feedback,
     pack_pageserver_feedback,
     parse_sender_message,
 )
@@ -25,6 +24,7 @@ from neon_services.protocols.safekeeper_messages import (
     ProposerGreeting,
     VoteRequest,
 )
+from tests.support.client_messages import pack_hot_standby_feedback
 from tests.support.cluster import http
 from tests.support.safekeeper_support import Fleet, dead, new_ttid, read_stream, running_fleet
 from tests.support.scripted_wal import START, error_of, proposer

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn
-from neon_services.wal.scanner import WalScanner, find_end_of_wal
+from neon_services.wal.scanner import WalScanner
 from tests.support.safekeeper_support import ScriptedProposer, Service, new_ttid, read_stream, running_fleet, until
+from tests.support.wal_end import find_end_of_wal
 from tests.unit.wal.stock_postgres import stock_postgres
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]

@@ -1,5 +1,6 @@
 """A storage engine in one process for tests: tenants over a directory, with fake redo and a fake bootstrap."""
 
+import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -109,3 +110,9 @@ def new_shard() -> TenantShardId:
 def write(timeline: Timeline, lsn: int, *rows: tuple[int, int, bytes]) -> None:
     batch = ValueBatch.build([(0, key, lsn, kind, value) for key, kind, value in rows])
     timeline.ingest(batch, lsn, timeline.last_record_lsn)
+
+
+async def deletion_done(tenant, timeline_id):
+    """Return when a deletion that is under way has finished."""
+    if timeline_id in tenant._deleting:
+        await asyncio.shield(tenant._deleting[timeline_id])

@@ -11,26 +11,20 @@ import zstandard
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols import interpreted_metadata as md
-from neon_services.protocols import interpreted_wal
 from neon_services.protocols.interpreted_options import (
     BINCODE,
     PROTOBUF,
     BadProtocolOption,
     InterpretedProtocol,
-    format_protocol_options,
     parse_protocol_options,
 )
-from neon_services.protocols.interpreted_wal import InterpretedRecord, InterpretedRecords, InterpretedValue, decode, encode
 from neon_services.protocols.page_keys import RelTag, relation_block
-from neon_services.protocols.replication_stream import (
-    InterpretedWal,
-    Keepalive,
-    XLogData,
-    parse_interpreted_message,
-    parse_sender_message,
-)
+from neon_services.protocols.replication_stream import InterpretedWal, Keepalive, XLogData, parse_sender_message
 from neon_services.protocols.sharding import ShardIdentity, hash_combine, murmurhash32
 from tests import seeds
+from tests.support import interpreted_codec as interpreted_wal
+from tests.support.client_messages import format_protocol_options, parse_interpreted_message
+from tests.support.interpreted_codec import InterpretedRecord, InterpretedRecords, InterpretedValue, decode, encode
 
 TAG = RelTag(1663, 5, 16384, 0)
 VM = RelTag(1663, 5, 16384, 2)

@@ -11,12 +11,12 @@ from neon_services.protocols.replication_stream import (
     Keepalive,
     StandbyStatus,
     XLogData,
-    pack_hot_standby_feedback,
     pack_pageserver_feedback,
     parse_receiver_message,
     parse_sender_message,
 )
 from neon_services.protocols.safekeeper_messages import HotStandbyFeedback
+from tests.support.client_messages import pack_hot_standby_feedback
 
 XLOG_DATA = XLogData(Lsn(0x1000028), Lsn(0x2000000), -5, b"wal bytes")
 KEEPALIVE = Keepalive(Lsn(0x1122334455667788), 7, True)

@@ -69,10 +69,10 @@ def test_a_timeline_channel_lives_as_long_as_its_last_receiver() -> None:
     hub = Hub(4, 4)
     first = hub.subscribe(ONE, INFO, lambda: None)
     second = hub.subscribe(ONE, INFO, lambda: None)
-    assert hub.timeline_channels == 1
+    assert len(hub._timelines) == 1
     hub.unsubscribe(ONE, first)
     hub.publish(info(ONE, b"a"))
     assert drain(second) == [b"a"]
     hub.unsubscribe(ONE, second)
-    assert hub.timeline_channels == 0
+    assert len(hub._timelines) == 0
     assert hub.publish(info(ONE, b"b")) == 1

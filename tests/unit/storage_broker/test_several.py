@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from neon_services.ground.errors import ConfigError
-from neon_services.pageserver.timeline.timeline import in_memory_timeline
 from neon_services.pageserver.walreceiver import manager as walreceiver
 from neon_services.protocols import broker_messages as bm
 from neon_services.protocols.broker_client import broker_endpoints
 from neon_services.safekeeper.broker_loops import Announcements
+from tests.support.memory_timeline import in_memory_timeline
 from tests.waiting import eventually
 
 

@@ -11,12 +11,11 @@ import pytest
 from neon_services.ground.lsn import format_lsn, segment_file_name
 from neon_services.pageserver.layers.remote_layout import timeline_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.safekeeper.offload.partial_backup import back_up_partial
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from neon_services.storage_scrubber.main import main
 from tests.unit.pageserver.engine_fixtures import Engine
 from tests.unit.pageserver.maintenance.support import DAMAGES, flip, some_timeline
-from tests.unit.safekeeper.offload.support import SEGMENT, START, World
+from tests.unit.safekeeper.offload.support import SEGMENT, START, World, back_up_partial
 from tests.unit.safekeeper.timeline_support import TTID
 
 

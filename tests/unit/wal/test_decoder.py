@@ -21,12 +21,13 @@ from neon_services.wal.decoder import (
 )
 from neon_services.wal.framing import parse_record_header
 from neon_services.wal.meaning import meaning_of
-from neon_services.wal.oracle import OracleDecoder
-from neon_services.wal.oracle_record import LONG_RECORD
 from neon_services.wal.raw_record import Record
 from neon_services.wal.record_kinds import STANDBY, XACT
-from neon_services.wal.scanner import WalScanner, find_end_of_wal
+from neon_services.wal.scanner import WalScanner
 from tests import seeds
+from tests.support.wal_end import find_end_of_wal
+from tests.support.wal_oracle import OracleDecoder
+from tests.support.wal_oracle_record import LONG_RECORD
 from tests.unit.wal.stock_postgres import RealWal
 from tests.unit.wal.wal_builder import MAJOR, SMALL_SEGMENT, WalBuilder, random_chunks, random_wal
 

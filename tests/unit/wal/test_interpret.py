@@ -12,17 +12,17 @@ from neon_services.ground.lsn import Lsn
 from neon_services.protocols import interpreted_metadata as md
 from neon_services.protocols.interpreted_metadata import pack_metadata, parse_metadata
 from neon_services.protocols.interpreted_options import BINCODE, PROTOBUF
-from neon_services.protocols.interpreted_wal import InterpretedRecord, InterpretedRecords, InterpretedValue, decode, encode
 from neon_services.protocols.page_keys import HEAP_BLOCKS_PER_VM_PAGE, PAGE_SIZE, VM_FORK, RelTag, block_keys
 from neon_services.protocols.sharding import ShardIdentity
 from neon_services.wal.block_images import applied_images
 from neon_services.wal.interpret import InterpretedBatch, Values, interpret
 from neon_services.wal.interpret_visibility import cleared_bits
 from neon_services.wal.interpreted_encoding import encode_batch
-from neon_services.wal.oracle import OracleDecoder
 from neon_services.wal.record_kinds import HEAP, HEAP2, NEON, TABLESPACE, are_database_copies
 from neon_services.wal.records import RECORD_DTYPE
 from tests import seeds
+from tests.support.interpreted_codec import InterpretedRecord, InterpretedRecords, InterpretedValue, decode, encode
+from tests.support.wal_oracle import OracleDecoder
 from tests.unit.wal.wal_builder import MAJOR, WalBuilder
 
 SHARDS = [ShardIdentity(0, 0, 0), ShardIdentity(0, 1, 1), *(ShardIdentity(number, 3, 2) for number in range(3))]

@@ -14,7 +14,6 @@ from neon_services.wal.framing import (
     place_record,
     record_end,
 )
-from neon_services.wal.oracle import OracleScanner
 from neon_services.wal.records import (
     STOP_INVALID,
     STOP_STALE_PAGE,
@@ -22,7 +21,9 @@ from neon_services.wal.records import (
     STOP_ZERO_PAGE,
     WalDecodeError,
 )
-from neon_services.wal.scanner import WalScanner, _CompiledScanner, find_end_of_wal
+from neon_services.wal.scanner import WalScanner
+from tests.support.wal_end import find_end_of_wal
+from tests.support.wal_oracle import OracleDecoder, OracleScanner
 from tests.unit.wal.wal_builder import MAJOR, SMALL_SEGMENT, WalBuilder, random_chunks, random_wal
 
 Make = Callable[[int], "WalScanner | OracleScanner"]
@@ -33,13 +34,7 @@ def make(request: pytest.FixtureRequest) -> Make:
     """A scanner of either kind, with small segments."""
     if request.param == "python":
         return lambda lsn: OracleScanner(lsn, segment_size=SMALL_SEGMENT)
-
-    def compiled(lsn: int) -> WalScanner:
-        scanner = WalScanner(lsn, segment_size=SMALL_SEGMENT)
-        assert isinstance(scanner._scanner, _CompiledScanner), "run `make ext` first"
-        return scanner
-
-    return compiled
+    return lambda lsn: WalScanner(lsn, segment_size=SMALL_SEGMENT)
 
 
 def expected_end(wal: WalBuilder, position: int, start: int) -> int:
@@ -253,14 +248,11 @@ def test_long_header_must_name_the_segment_size(make: Make) -> None:
         make(wal.start).feed(wal.data)
 
 
-def test_python_takes_over_without_the_library(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path
-) -> None:
-    monkeypatch.setenv("NEON_LIB_DIR", str(tmp_path))
-    monkeypatch.setattr("neon_services.wal.scanner._fallback_reported", False)
-    wal = random_wal(random.Random(1), 5)
-    for _ in range(2):
-        scanner = WalScanner(wal.start, segment_size=SMALL_SEGMENT)
-        scanner.feed(wal.data)
-        assert scanner.record_end_lsn == wal.end and isinstance(scanner._scanner, OracleScanner)
-    assert [record.levelname for record in caplog.records] == ["WARNING"]
+def test_the_start_of_the_last_complete_record_is_known() -> None:
+    wal, rng = random_wal(random.Random(1), 300), random.Random(2)
+    scanner = WalScanner(wal.start, segment_size=SMALL_SEGMENT)
+    records = OracleDecoder(wal.start, 15, segment_size=SMALL_SEGMENT).feed(wal.data).records
+    starts = {wal.start: 0} | dict(zip(records["end_lsn"].tolist(), records["start_lsn"].tolist(), strict=True))
+    while (fed := scanner.position - wal.start) < len(wal.data):
+        scanner.feed(wal.data[fed : fed + rng.randint(1, 900)])
+        assert scanner.record_start_lsn == starts[scanner.record_end_lsn]

@@ -82,11 +82,6 @@ class RevokedOrganizationKey(_KeyResult):
     revoked: bool
 
 
-def add_api_key(state: State, key: str, name: str, *, project: str = "", read_only: bool = False, after: int = 0) -> int:
-    """Add a key that has no role, expiry or user to a draft; its id. Raises Refused, Missing."""
-    return add_key(state, make_key(key, KeyBody(name, project, read_only)), after)
-
-
 def make_key(secret: str, wish: KeyBody) -> ApiKey:
     """Raises Refused."""
     # An unset variable of a script must not widen a key. Released consoles send an empty project for a key without one.

@@ -127,7 +127,7 @@ neon_learn_cost(double took_us, uint64 asked)
  * relations are read whole sooner or later.  Neighbours are of no use if the cache cannot keep them.
  */
 static void
-request_neighbours(NeonMapEntry *entry, BlockNumber block)
+request_neighbours(NeonMapEntry *entry, BlockNumber block, NeonRequester request)
 {
 	BlockNumber first = block - block % GROUP_BLOCKS;
 	uint32		count = Min(GROUP_BLOCKS, entry->base_nblocks - first);
@@ -141,7 +141,7 @@ request_neighbours(NeonMapEntry *entry, BlockNumber block)
 		return;
 	for (uint32 i = 1; i < count; i++)
 		if (neon_block_absent(entry, first + (block - first + i) % count))
-			(void) neon_request_ahead(entry, first + (block - first + i) % count, NEON_GUESS);
+			(void) request(entry, first + (block - first + i) % count, NEON_GUESS);
 }
 
 static bool
@@ -197,7 +197,7 @@ adapt(Stream *stream, int64 block, bool was_hinted)
 }
 
 static void
-request_batch(Stream *stream, const VacuumMap *map)
+request_batch(Stream *stream, const VacuumMap *map, NeonRequester request)
 {
 	int64		end = stream->end > 0 ? stream->end : map->bits != NULL ? map->first + (int64) NEON_MAP_PAGE_BLOCKS : PG_INT64_MAX;
 	int			count = 0;
@@ -207,7 +207,7 @@ request_batch(Stream *stream, const VacuumMap *map)
 	{
 		if (!is_skipped(map, stream->next) && neon_must_fetch(stream->entry, stream->next))
 		{
-			(void) neon_request_ahead(stream->entry, stream->next, NEON_GUESS);
+			(void) request(stream->entry, stream->next, NEON_GUESS);
 			if (count++ <= stream->window / 2)
 				stream->refill = stream->next;
 		}
@@ -215,9 +215,9 @@ request_batch(Stream *stream, const VacuumMap *map)
 	}
 }
 
-/* After a miss; whether it may have queued requests. */
+/* After a miss, pass the blocks that may come next to "request".  True if it may have passed any. */
 bool
-neon_read_ahead(NeonMapEntry *entry, BlockNumber block, bool was_requested, bool was_hinted)
+neon_read_ahead(NeonMapEntry *entry, BlockNumber block, bool was_requested, bool was_hinted, NeonRequester request)
 {
 	Stream	   *stream = stream_of(entry, block);
 	VacuumMap	map = vacuum_map(entry, block);
@@ -238,9 +238,9 @@ neon_read_ahead(NeonMapEntry *entry, BlockNumber block, bool was_requested, bool
 		stream->refill = block;
 	}
 	if (stream->window < WINDOW_MIN && !was_requested)
-		request_neighbours(entry, block);
+		request_neighbours(entry, block, request);
 	else if (stream->window >= WINDOW_MIN && (block - stream->refill) * stream->step >= 0)
-		request_batch(stream, &map);
+		request_batch(stream, &map, request);
 	else
 		return false;
 	return true;

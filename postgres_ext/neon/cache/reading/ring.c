@@ -508,7 +508,7 @@ answered_slot(NeonMapEntry *entry, BlockNumber block)
 		neon_explain_count(was_requested ? NEON_EXPLAIN_PREFETCH_HITS : NEON_EXPLAIN_PREFETCH_MISSES, 1);
 		if (SLOT(i)->reason == NEON_PROBE)
 			break;
-		if (neon_read_ahead(entry, block, was_requested, SLOT(i)->reason == NEON_HINT) || !was_requested)
+		if (neon_read_ahead(entry, block, was_requested, SLOT(i)->reason == NEON_HINT, neon_request_ahead) || !was_requested)
 			neon_send_requests();
 	}
 	return wait_for_slot(i) ? i : NO_SLOT;

@@ -8,7 +8,6 @@ from unittest.mock import AsyncMock
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
-from neon_services.control_plane.api.access.keys import add_api_key
 from neon_services.control_plane.api.catalog import add_database, add_role
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import Services
@@ -25,6 +24,7 @@ from neon_services.control_plane.state.model import Branch, Endpoint, Project, S
 from neon_services.control_plane.state.secrets import PasswordSeal
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.protocols.catalogs import StoredCatalog
+from simulation.control_plane.process import add_api_key
 from simulation.control_plane.profile import Profile
 from simulation.control_plane.world import World
 

@@ -14,7 +14,6 @@ from aiohttp.test_utils import TestClient, TestServer
 from neon_services.admin import reports
 from neon_services.admin.client import Client
 from neon_services.admin.cluster import Cluster
-from neon_services.control_plane.api.access.keys import add_api_key
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.heartbeats import NodeWatch
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
@@ -24,6 +23,7 @@ from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.model import Safekeeper, State
 from neon_services.ground.net import Endpoint
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageError
+from simulation.control_plane.process import add_api_key
 from tests.unit.control_plane.api.support import MINE
 from tests.unit.control_plane.api.support import services as services
 from tests.waiting import eventually

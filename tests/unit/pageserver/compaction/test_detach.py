@@ -12,7 +12,7 @@ from neon_services.pageserver.compaction.detach import detach_from_ancestor
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.layers.values import IMAGE, WAL
 from neon_services.pageserver.timeline.retention import GarbageCollected, Retention
-from tests.unit.pageserver.engine_fixtures import Engine, new_shard, write
+from tests.unit.pageserver.engine_fixtures import Engine, deletion_done, new_shard, write
 
 
 async def test_a_detached_branch_needs_no_ancestor(tmp_path: Path):
@@ -33,7 +33,7 @@ async def test_a_detached_branch_needs_no_ancestor(tmp_path: Path):
     await detach_from_ancestor(branch)  # again is fine
     for timeline in (middle, main):
         await tenant.delete_timeline(timeline.timeline_id)
-        await tenant.deletion_done(timeline.timeline_id)
+        await deletion_done(tenant, timeline.timeline_id)
     for _ in range(2):
         assert [await branch.get(0, 0, lsn) for lsn in (3000, 4000)] == [b"abm"] * 2
         assert [await branch.get(0, 5, lsn) for lsn in (3000, 4000)] == [b"2008", b"own"]

@@ -13,12 +13,12 @@ from neon_services.pageserver.ingest.clog import ClogTip, CommitTsTip
 from neon_services.pageserver.ingest.tip import decode_prepared
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.keys import RelTag
-from neon_services.pageserver.read.oracle import search_timeline
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols.aux_files import decode_aux_files, encode_aux_file
 from neon_services.wal.xact import parse_xact, record_origin
+from simulation.page_search import search_timeline
 from tests.unit.pageserver.ingest.wal_builder import FIRST_XID, START, Wal, empty_timeline, ingest_all, make_checkpoint, page
 
 COMMIT, PREPARE, ABORT, COMMIT_PREPARED, ABORT_PREPARED = 0x00, 0x10, 0x20, 0x30, 0x40

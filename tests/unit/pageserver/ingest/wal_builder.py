@@ -15,10 +15,11 @@ from neon_services.pageserver.layers.native_records import ZERO_PAGE, apply
 from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.timeline.relations import encode_databases
 from neon_services.pageserver.timeline.slru import encode_segments
-from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
+from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.control_data import CheckPoint
 from neon_services.wal.records import RECORD_DTYPE, REF_DTYPE, REF_IMPLIED_VM, REF_WILL_INIT, WalBatch
 from neon_services.wal.redo_frames import RedoRequest, RedoResult, RedoStatus
+from tests.support.memory_timeline import in_memory_timeline
 
 START = 0x0100_0028
 FIRST_XID = 1024

@@ -17,7 +17,7 @@ from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.reader import LayerFile
+from neon_services.pageserver.layers.reader import _DATA, LayerFile
 from neon_services.pageserver.layers.rows import RECORDS_PER_IMAGE, Rows, write_rows
 from neon_services.pageserver.layers.values import IMAGE, KEY_MAX, KEY_MIN, WAL, WAL_INIT, ValueBatch, split_key
 from tests.unit.pageserver.engine_fixtures import new_shard
@@ -43,7 +43,8 @@ def batch_of(rows: list[Row]) -> ValueBatch:
 
 def read_layer(path: Path, name: LayerName, owner: LayerOwner) -> list[Row]:
     file = LayerFile.open(path, name, owner.timeline_id, LruCache(0), LruCache(0))
-    rows, blocks = file.read_rows(file.index_blocks(KEY_MIN, KEY_MAX)), file.read_data(list(range(len(file.data_sizes))))
+    rows = file.read_rows(file.index_blocks(KEY_MIN, KEY_MAX))
+    blocks = file._load_now(_DATA, list(range(len(file.data_sizes))))
     found = []
     for hi, lo, lsn, kind, position, length in zip(
         *(getattr(rows, column).tolist() for column in ("key_hi", "key_lo", "lsn", "kind", "position", "length")), strict=True

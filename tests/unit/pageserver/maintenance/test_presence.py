@@ -12,7 +12,7 @@ from neon_services.pageserver.maintenance.presence import PresenceCheck
 from neon_services.pageserver.maintenance.repair import scrub_timeline
 from neon_services.pageserver.tenants.secondary import heatmap_of
 from neon_services.pageserver.tenants.upcalls import Assignment
-from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine
+from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, deletion_done
 from tests.unit.pageserver.maintenance.support import copies, follow, newest, some_timeline
 
 
@@ -116,7 +116,7 @@ async def test_a_timeline_that_another_node_has_deleted_is_not_restored(engine, 
     other = Engine(engine.base / "other", engine.remote)
     tenant = await other.attach(shard, 2)
     await tenant.delete_timeline(doomed)
-    await tenant.deletion_done(doomed)
+    await deletion_done(tenant, doomed)
     await other.crash()
     if not is_marked:
         await engine.remote.delete([key for key in await engine.remote.list_keys("") if str(doomed) in key])

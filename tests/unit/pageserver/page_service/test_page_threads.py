@@ -24,6 +24,7 @@ from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols import pagestream
 from neon_services.protocols.pagestream import GET_PAGE, V2, V3, Request
 from neon_services.protocols.pgwire import copy_data
+from tests.support.client_messages import encode_request
 from tests.unit.pageserver.page_service.thread_fixtures import (
     BLOCKS,
     FORGETFUL,
@@ -42,8 +43,15 @@ _ANSWER_BYTES = 5 + 42 + PAGE_SIZE
 _LATEST = (1 << 64) - 1
 
 
+async def open_layers(timeline):
+    """Let threads read all local layers, without waiting for a read to need them."""
+    for layer in timeline.layer_map.layers:
+        if layer.resident:
+            await layer.open_for_threads()
+
+
 def _message(block: int, lsn: int, tag: RelTag = TAG, since: int = 8, version: int = V3) -> bytes:
-    return copy_data(pagestream.encode_request(Request(GET_PAGE, lsn, since, (*tag, block), 7000 + block), version))
+    return copy_data(encode_request(Request(GET_PAGE, lsn, since, (*tag, block), 7000 + block), version))
 
 
 async def _ask(stream: ThreadStream, messages: Sequence[bytes]) -> tuple[int, bytes, bytes]:
@@ -70,7 +78,7 @@ async def test_a_thread_answers_as_the_event_loop_does(tmp_path: Path, version: 
         for size in (BLOCKS, 10, 40):
             lsns.append(write(timeline, [size_row(TAG, size), *(row(rng, TAG, block, WAL) for block in range(0, BLOCKS, 2))]))
         await by_threads(timeline, range(BLOCKS), timeline.last_record_lsn)  # opens the layers, and starts a helper
-        await timeline.thread_reads.open_layers()
+        await open_layers(timeline)
         tags = [TAG, TAG, TAG._replace(fork=1), TAG._replace(db=6)]
         blocks = [*range(BLOCKS + 2), 0xFFFF_FFFF]
         messages = [_message(rng.choice(blocks), rng.choice(lsns), rng.choice(tags), version=version) for _ in range(300)]
@@ -95,7 +103,7 @@ async def test_what_is_not_for_a_thread_comes_back(tmp_path: Path):
         forgotten, lsn = timeline.last_record_lsn, write(timeline, [row(rng, TAG, 0, WAL)])
         await create_image_layers(timeline)
         await forget_history(timeline)
-        await timeline.thread_reads.open_layers()
+        await open_layers(timeline)
         good = _message(1, lsn)
         for other in (
             _message(1, forgotten),
@@ -107,7 +115,7 @@ async def test_what_is_not_for_a_thread_comes_back(tmp_path: Path):
             _message(1, lsn, TAG._replace(fork=4)),
             _message(1, lsn, TAG._replace(spc=TAG.spc + 0x10000)),
             _message(1, lsn, version=V2),
-            copy_data(pagestream.encode_request(Request(pagestream.NBLOCKS, lsn, lsn, TAG, 1), V3)),
+            copy_data(encode_request(Request(pagestream.NBLOCKS, lsn, lsn, TAG, 1), V3)),
             copy_data(b""),
             copy_data(bytes(100_000))[:1000],
             b"c\0\0\0\4",

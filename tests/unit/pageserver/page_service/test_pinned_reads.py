@@ -90,7 +90,7 @@ async def test_no_read_searches_in_python(tmp_path, monkeypatch):
         monkeypatch.setattr(timeline._reconstructor._redo, "apply", engine.redo.apply)
         expected = await by_python(timeline, [3], lsn)
         branch = await engine.last_tenant.create_timeline(TimelineId.generate(), pg_version=15, ancestor=timeline.timeline_id)
-        monkeypatch.delattr("neon_services.pageserver.read.oracle.Search")
+        monkeypatch.delattr("simulation.page_search.Search")
         assert await timeline.get_many(*zip(key, aux, (hi, lo), strict=True), lsn) == [b"abbb", large, *expected]
         assert [isinstance(value, bytes) for value in await branch.get_many(*zip(key, aux, strict=True), lsn)] == [True, False]
 

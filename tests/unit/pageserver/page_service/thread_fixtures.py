@@ -15,11 +15,11 @@ from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag, relation_block, relation_size
 from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import IMAGE, TOMBSTONE, ValueBatch
-from neon_services.pageserver.read.oracle import search_timeline
 from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.redo import RedoHelper, RedoRequest, RedoResult, RedoStatus
 from neon_services.wal.redo_for_threads import ThreadRedoPools
+from simulation.page_search import search_timeline
 from tests.unit.pageserver.engine_fixtures import Engine, concatenate, new_shard
 from tests.unit.pageserver.page_service import fake_helper
 

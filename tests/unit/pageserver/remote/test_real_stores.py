@@ -18,7 +18,7 @@ from neon_services.pageserver.maintenance.scrubber import Position, Scrubber
 from neon_services.pageserver.remote import upload_queue
 from neon_services.pageserver.remote.upload_queue import UploadQueue
 from tests.s3_store import Upload, slow_bucket
-from tests.unit.pageserver.engine_fixtures import Engine
+from tests.unit.pageserver.engine_fixtures import Engine, deletion_done
 from tests.unit.pageserver.maintenance.support import some_timeline
 from tests.unit.pageserver.remote.support import OWNER, as_written, index_of
 from tests.waiting import eventually
@@ -79,7 +79,7 @@ async def test_timelines_are_created_and_tenants_attached_while_deletions_are_re
         await some_timeline(engine, 1, TenantTimelineId(tenant_id, gone))
         tenant = await engine.tenant(shard)
         await tenant.delete_timeline(gone)
-        await tenant.deletion_done(gone)
+        await deletion_done(tenant, gone)
         await storage.put(f"{timeline_prefix(shard, gone)}late", b"of an older attachment")
         store.denied = {"DeleteObjects"}
         kept = await some_timeline(engine, 1, TenantTimelineId(tenant_id, TimelineId.generate()))

@@ -22,7 +22,7 @@ from neon_services.pageserver.remote.index_part import find_indexes, newest_gene
 from neon_services.pageserver.tenants import tenant as tenant_module
 from neon_services.pageserver.tenants import timeline_creation
 from tests.support.planted import plant
-from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard
+from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, deletion_done, new_shard
 from tests.unit.pageserver.remote.support import CONF, rewrite, write
 
 
@@ -119,7 +119,7 @@ async def test_a_deletion_that_ends_during_the_takeover_leaves_nothing(tmp_path:
     async def after_the_deletion(remote: Any, tenant_shard: Any, timeline: TimelineId) -> Any:
         if timeline == branch:
             claimed.set()
-            await old.deletion_done(branch)
+            await deletion_done(old, branch)
         return await written_generations(remote, tenant_shard, timeline)
 
     monkeypatch.setattr(tenant_module, "newest_generation", looks_before_the_claim)
@@ -164,7 +164,7 @@ async def test_an_older_attachment_does_not_bring_a_deleted_timeline_back(tmp_pa
     timeline = await old.create_timeline(branch, pg_version=15, ancestor=main)
     new = await newer.attach(shard, 2)
     await new.delete_timeline(branch)
-    await new.deletion_done(branch)
+    await deletion_done(new, branch)
     await write(timeline, 1)
     await timeline.uploads.wait(10)
     prefix = timeline_prefix(shard, branch)

@@ -7,7 +7,7 @@ import pytest
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.layers.values import IMAGE
-from tests.unit.pageserver.engine_fixtures import Engine, new_shard, write
+from tests.unit.pageserver.engine_fixtures import Engine, deletion_done, new_shard, write
 
 
 async def test_an_archived_timeline_rests_until_it_is_wanted(tmp_path: Path):
@@ -38,5 +38,5 @@ async def test_an_archived_timeline_rests_until_it_is_wanted(tmp_path: Path):
         assert timeline_id in again.services.active
         assert await tenant.get_timeline(timeline_id).get(0, 0, 2000) == b"kept"
     await tenant.delete_timeline(branch.timeline_id)
-    await tenant.deletion_done(branch.timeline_id)
+    await deletion_done(tenant, branch.timeline_id)
     await again.crash()

@@ -13,7 +13,7 @@ from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.compaction.compact_and_gc import forget_history
 from neon_services.pageserver.layers.values import IMAGE, WAL
-from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard, write
+from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, deletion_done, new_shard, write
 
 
 async def test_branch_rules(tmp_path: Path):
@@ -117,11 +117,11 @@ async def test_an_ancestor_is_not_deleted_while_it_is_branched(tmp_path: Path, s
         with pytest.raises(ApiError, match=f"child timelines {child}$"):
             await tenant.delete_timeline(main)
         await tenant.delete_timeline(child)
-        await tenant.deletion_done(child)
+        await deletion_done(tenant, child)
     else:
         with pytest.raises(NeonError, match="no"):
             await creation
     await tenant.delete_timeline(main)
-    await tenant.deletion_done(main)
+    await deletion_done(tenant, main)
     assert not tenant.timelines
     await engine.crash()

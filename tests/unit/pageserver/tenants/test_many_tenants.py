@@ -13,7 +13,7 @@ from neon_services.pageserver.remote import takeover
 from neon_services.pageserver.tenants.upcalls import Assignment
 from neon_services.pageserver.walreceiver import backpressure
 from tests.s3_store import slow_bucket
-from tests.unit.pageserver.engine_fixtures import Engine, new_shard, write
+from tests.unit.pageserver.engine_fixtures import Engine, deletion_done, new_shard, write
 from tests.unit.pageserver.maintenance.support import KEYS, uploaded
 
 
@@ -31,7 +31,7 @@ async def test_deleted_branches_do_not_slow_an_attachment_and_their_marks_expire
 
         branch = await tenant.create_timeline(TimelineId.generate(), pg_version=15, ancestor=main)
         await tenant.delete_timeline(branch.timeline_id)
-        await tenant.deletion_done(branch.timeline_id)
+        await deletion_done(tenant, branch.timeline_id)
         await tenant.sweep_marks()  # this store dates all objects long ago
         store.requests.clear()
         await tenant.sweep_marks()

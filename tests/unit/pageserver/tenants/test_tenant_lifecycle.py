@@ -25,7 +25,7 @@ from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.upcalls import Assignment
 from neon_services.pageserver.timeline.timeline import Timeline
-from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard, write
+from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, deletion_done, new_shard, write
 from tests.waiting import eventually
 
 
@@ -272,7 +272,7 @@ async def test_delete_leaves_a_mark_only_and_is_resumed(tmp_path: Path):
     await tenant.create_timeline(main, pg_version=15)
     await tenant.create_timeline(other, pg_version=15)
     await tenant.delete_timeline(main)
-    await tenant.deletion_done(main)
+    await deletion_done(tenant, main)
     assert main not in tenant.timelines
     marks = [f"tenants/{shard}/timelines/{timeline}/index_part.json-00000001" for timeline in (main, other)]
     assert await engine.remote.list_keys(f"tenants/{shard}/timelines/{main}") == marks[:1]
@@ -284,7 +284,7 @@ async def test_delete_leaves_a_mark_only_and_is_resumed(tmp_path: Path):
     again = Engine(tmp_path)
     again.tenants.start()
     tenant = await again.tenant(shard)
-    await tenant.deletion_done(other)
+    await deletion_done(tenant, other)
     assert other not in tenant.timelines
     assert await again.remote.list_keys(f"tenants/{shard}/") == sorted(marks)
     await again.crash()
@@ -319,7 +319,7 @@ async def test_what_is_removed_takes_no_disk_space(tmp_path: Path):
         del timeline
         both = open_files()
         await tenant.delete_timeline(main)
-        await tenant.deletion_done(main)
+        await deletion_done(tenant, main)
         assert 0 < open_files() < both
         del tenant
         await engine.tenants.set_location(shard, LocationConf("Detached", 1))

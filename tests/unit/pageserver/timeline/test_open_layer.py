@@ -10,7 +10,8 @@ from neon_services.pageserver.layers.values import IMAGE, ValueBatch
 from neon_services.pageserver.location_config import TenantConf
 from neon_services.pageserver.timeline import open_layer
 from neon_services.pageserver.timeline.open_layer import STOPPED_S, OpenLayer
-from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
+from neon_services.pageserver.timeline.timeline import Timeline
+from tests.support.memory_timeline import in_memory_timeline
 
 CONF = TenantConf({"checkpoint_distance": 1000, "checkpoint_timeout": "10s"})
 

@@ -11,8 +11,9 @@ from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.values import IMAGE, NATIVE, TOMBSTONE, WAL, WAL_INIT, MissingKey, ValueBatch
 from neon_services.pageserver.read.reconstruct import Reconstructor, RedoFailed
 from neon_services.pageserver.timeline.retention import GarbageCollected
-from neon_services.pageserver.timeline.timeline import LsnTimeout, in_memory_timeline
+from neon_services.pageserver.timeline.timeline import LsnTimeout
 from neon_services.wal.redo import RedoRequest, RedoResult, RedoStatus
+from tests.support.memory_timeline import in_memory_timeline
 
 
 class ConcatenatingRedo:

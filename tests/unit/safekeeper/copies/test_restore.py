@@ -9,12 +9,12 @@ from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import INVALID_LSN, Lsn, segment_file_name
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP, ProposerElected, TermLsn, VoteRequest
 from neon_services.safekeeper.copies.restore import NothingToRestore, RestoreRefused, restore, restore_survivor
-from neon_services.safekeeper.offload.partial_backup import back_up_partial, partial_name
+from neon_services.safekeeper.offload.partial_backup import partial_name
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import TimelineAwaited, Timelines
-from neon_services.wal.oracle import OracleDecoder
-from tests.unit.safekeeper.offload.support import SEGMENT, START, World, new_host, wal_of
+from tests.support.wal_oracle import OracleDecoder
+from tests.unit.safekeeper.offload.support import SEGMENT, START, World, back_up_partial, new_host, wal_of
 from tests.unit.safekeeper.timeline_support import TTID
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 

@@ -6,11 +6,12 @@ from pathlib import Path
 from typing import Any
 
 from neon_services.consensus.acceptor import AcceptorState
+from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageError
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP, ProposerElected, TermLsn, VoteRequest
 from neon_services.safekeeper.offload.eviction import evict
-from neon_services.safekeeper.offload.partial_backup import back_up_partial
+from neon_services.safekeeper.offload.partial_backup import collect_garbage, send_partial
 from neon_services.safekeeper.offload.removal import remove_wal
 from neon_services.safekeeper.offload.wal_backup import WalBackup
 from neon_services.safekeeper.timeline import Timeline
@@ -171,3 +172,13 @@ async def back_up(world: World, upto: int) -> None:
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
+
+
+async def back_up_partial(timeline: Timeline) -> None:
+    """Send the log's end, then delete what that replaces. Raises NeonError, OSError. See Timeline.unbroken()."""
+    try:
+        await send_partial(timeline)
+    except NeonError:
+        await collect_garbage(timeline)
+        raise
+    await collect_garbage(timeline)

@@ -14,10 +14,10 @@ from neon_services.safekeeper.api.status import memory_dump, timeline_status
 from neon_services.safekeeper.log import remote_wal
 from neon_services.safekeeper.log.control_file import ControlFile
 from neon_services.safekeeper.offload.eviction import EvictionView, look, may_evict
-from neon_services.safekeeper.offload.partial_backup import back_up_partial, partial_name, uploaded
+from neon_services.safekeeper.offload.partial_backup import partial_name, uploaded
 from neon_services.safekeeper.offload.presence import check_presence
 from neon_services.safekeeper.offload.wal_backup import upload_segment
-from tests.unit.safekeeper.offload.support import SEGMENT, START, World, evicted, failing, idle_world
+from tests.unit.safekeeper.offload.support import SEGMENT, START, World, back_up_partial, evicted, failing, idle_world
 
 IDLE = EvictionView(
     evicted=False,

@@ -18,7 +18,6 @@ from neon_services.safekeeper.offload.partial_backup import (
     IN_PROGRESS,
     MAX_ENTRIES,
     UPLOADED,
-    back_up_partial,
     begin,
     condemn,
     describe,
@@ -31,7 +30,7 @@ from neon_services.safekeeper.offload.partial_backup import (
     reset_partial_backup,
     uploaded,
 )
-from tests.unit.safekeeper.offload.support import SEGMENT, World, evicted, failing
+from tests.unit.safekeeper.offload.support import SEGMENT, World, back_up_partial, evicted, failing
 
 
 def entry(name: str, status: int = IN_PROGRESS) -> PartialSegment:

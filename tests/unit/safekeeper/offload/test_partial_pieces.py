@@ -19,7 +19,6 @@ from neon_services.safekeeper.log.remote_wal import piece_start, timeline_prefix
 from neon_services.safekeeper.offload.partial_backup import (
     MAX_ENTRIES,
     UPLOADED,
-    back_up_partial,
     continued,
     describe,
     finish,
@@ -30,7 +29,7 @@ from neon_services.safekeeper.offload.tasks import Offload
 from neon_services.storage_scrubber.wal import check_wal
 from tests.releases import RELEASES, released_tree
 from tests.s3_store import Store, slow_bucket
-from tests.unit.safekeeper.offload.support import SEGMENT, START, World, evicted, idle_world, new_host, wal_of
+from tests.unit.safekeeper.offload.support import SEGMENT, START, World, back_up_partial, evicted, idle_world, new_host, wal_of
 from tests.unit.safekeeper.timeline_support import TTID, Clock, Leader
 from tests.unit.safekeeper.walmaker import WalMaker
 from tests.waiting import eventually
@@ -195,7 +194,7 @@ async def upload(base):
     timelines = Timelines(base / "data", 1, sync=False)
     timelines.storage = LocalFsStorage(base / "bucket")
     timelines.load()
-    await partial_backup.back_up_partial(timelines.get(TenantTimelineId(TenantId(b"t" * 16), TimelineId(b"l" * 16))))
+    await back_up_partial(timelines.get(TenantTimelineId(TenantId(b"t" * 16), TimelineId(b"l" * 16))))
 
 asyncio.run(upload(Path(sys.argv[1])))
 """

@@ -6,10 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from neon_services.safekeeper.log.remote_wal import Offloaded
-from neon_services.safekeeper.offload.partial_backup import back_up_partial
 from neon_services.safekeeper.offload.presence import check_presence
 from neon_services.safekeeper.offload.removal import remove_offloaded_wal
-from tests.unit.safekeeper.offload.support import SEGMENT, World, back_up, evicted, idle_world
+from tests.unit.safekeeper.offload.support import SEGMENT, World, back_up, back_up_partial, evicted, idle_world
 
 
 async def lost_after_check(world, by_name=False):

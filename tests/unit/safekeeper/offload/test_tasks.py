@@ -8,9 +8,8 @@ import pytest
 
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.feedback import PageserverFeedback
-from neon_services.safekeeper.offload.partial_backup import back_up_partial
 from tests.unit.safekeeper.offload.scene import CONFIG, Scene
-from tests.unit.safekeeper.offload.support import SEGMENT, failing
+from tests.unit.safekeeper.offload.support import SEGMENT, back_up_partial, failing
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The WAL decoder and scanner in plain Python: the test oracle for the C ones, and the scanner's fallback without a library.
+"""The WAL decoder and scanner in plain Python: the test oracle for the C ones.
 
 Invariant: the same bytes give the same rows, blob, positions and stops as postgres_ext/waldec, at any chunking. It is written
 the obvious way (gather a record's bytes, then look at them), not translated, so that both are wrong only independently.
@@ -12,7 +12,6 @@ import numpy as np
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, XLOG_BLCKSZ, Lsn, align_lsn, format_lsn, page_header_size
 from neon_services.ground.postgres_majors import MAJORS, postgres_major
 from neon_services.wal import framing
-from neon_services.wal.oracle_record import parse_record, without_unread_part
 from neon_services.wal.records import (
     RECORD_DTYPE,
     REF_DTYPE,
@@ -23,6 +22,7 @@ from neon_services.wal.records import (
     WalBatch,
     WalDecodeError,
 )
+from tests.support.wal_oracle_record import parse_record, without_unread_part
 
 _KNOWN_MAGICS = frozenset(major.wal_page_magic for major in MAJORS.values())
 

@@ -20,6 +20,7 @@ from neon_services.ground.errors import ProtocolViolation
 from neon_services.protocols.bincode import BLOB, U32, U64, Cursor, Option
 from neon_services.protocols.interpreted_metadata import MetadataRecord, pack_metadata, parse_metadata, take_metadata
 from neon_services.protocols.interpreted_options import BINCODE, PROTOBUF
+from neon_services.wal.interpreted_encoding import compress
 
 PAYLOAD_BYTES_MAX = 1 << 31  #: a decompressed payload; WAL records have up to 1 GiB
 _PACKAGE = "interpreted_wal"
@@ -129,9 +130,6 @@ def encode(records: InterpretedRecords, payload_format: str, zstd_level: int | N
     return payload if zstd_level is None else compress(payload, zstd_level)
 
 
-def compress(payload: bytes | memoryview, zstd_level: int) -> bytes:
-    """A zstd frame; level 0 is zstd's own default."""
-    return zstandard.ZstdCompressor(level=zstd_level or 3).compress(payload)
 
 
 def decode(payload: bytes, payload_format: str, *, compressed: bool) -> InterpretedRecords:
