@@ -11,7 +11,13 @@ from statistics import median
 from typing import Any
 from urllib.parse import urlsplit
 
+import ansible.module_utils
 from ansible.module_utils.parsing.convert_bool import boolean
+
+# Ansible itself looks there for modules only.
+ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "module_utils"))
+
+from ansible.module_utils.neon_topology import given  # noqa: E402
 
 HostVars = Mapping[str, Mapping[str, Any]]
 PROJECT = Path(__file__).resolve().parents[1] / "pyproject.toml"
@@ -31,9 +37,9 @@ _STORING = {"safekeepers", "pageservers", "control_plane"}
 def _store(variables: Mapping[str, Any], topology: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "endpoint": variables.get("remote_storage_endpoint", topology["object_store_endpoint"]) or "",
-        "region": variables.get("remote_storage_region", "us-east-1"),
-        "bucket": variables.get("remote_storage_bucket", "neon"),
-        "prefix": variables.get("remote_storage_prefix", ""),
+        "region": given(variables, "remote_storage_region"),
+        "bucket": given(variables, "remote_storage_bucket"),
+        "prefix": given(variables, "remote_storage_prefix"),
         "access_key": variables.get("remote_storage_access_key", ""),
         "secret_key": variables.get("remote_storage_secret_key", ""),
         "session_token": variables.get("remote_storage_session_token", ""),
@@ -45,7 +51,7 @@ def _store(variables: Mapping[str, Any], topology: Mapping[str, Any]) -> dict[st
 def _mirror_store(variables: Mapping[str, Any]) -> dict[str, Any]:
     names = ("endpoint", "bucket", "prefix", "access_key", "secret_key", "ca_certificate")
     store = {name: variables.get(f"bucket_mirror_{name}") or "" for name in names}
-    return store | {"region": variables.get("bucket_mirror_region", "us-east-1")}
+    return store | {"region": given(variables, "bucket_mirror_region")}
 
 
 def mirror_questions(variables: Mapping[str, Any], topology: Mapping[str, Any]) -> dict[str, Any]:
@@ -81,7 +87,7 @@ def questions(machine: Mapping[str, Any], topology: Mapping[str, Any], hostvars:
     is_own = bool(own) and store["endpoint"] == own
     asks = _STORING & {*machine["runs"]} and not variables.get("remote_storage_local_path") and not is_own
     return {
-        "releases": [*RELEASES, "noble"] if boolean(variables.get("cluster_allow_ubuntu", False), strict=False) else RELEASES,
+        "releases": [*RELEASES, "noble"] if boolean(given(variables, "cluster_allow_ubuntu"), strict=False) else RELEASES,
         "pageservers": [
             ids
             for name in machine["instances"]
@@ -89,9 +95,9 @@ def questions(machine: Mapping[str, Any], topology: Mapping[str, Any], hostvars:
         ],
         "addresses": sorted({*others}),
         "directories": ["/opt", "/var/lib/neon", *(some[name] for some in instances for name in _DIRECTORIES if name in some)],
-        "firewall": boolean(variables.get("firewall_enabled", True), strict=False),
+        "firewall": boolean(given(variables, "firewall_enabled"), strict=False),
         "store": store if asks else {},
-        "objects": next(iter(directories), "/var/lib/object_store") if "object_store" in machine["runs"] else "",
+        "objects": next(iter(directories), given({}, "object_store_data_dir")) if "object_store" in machine["runs"] else "",
         "own_store": store if is_own and "object_store" in machine["runs"] else {},
     }
 

@@ -23,6 +23,7 @@ from ansible.module_utils.neon_bucket_settings import problems as bucket_problem
 from ansible.module_utils.neon_hostvars import caching_hostvars  # noqa: E402
 from ansible.module_utils.neon_topology import Groups, HostVars  # noqa: E402
 
+_PORTS = [name for name in cluster.defaults() if name.endswith("_port")]
 _ID = re.compile(r"[0-9a-f]{32}")
 _SWITCHES = (
     "firewall_enabled",
@@ -76,7 +77,7 @@ def _type_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
         for name in (name for name in _SWITCHES if name in hostvars[host]):
             if str(hostvars[host][name]).lower() not in _TRUTH_VALUES:
                 yield f"{name} of {host} is {hostvars[host][name]!r}: use true or false"
-        for name in (name for name in cluster.DEFAULTS if name in hostvars[host]):
+        for name in (name for name in _PORTS if name in hostvars[host]):
             if not isinstance(port := cluster.setting(hostvars, host, name), int) or not 0 < port < 65536:
                 yield f"{name} of {host} is {port!r}: use a number from 1 to 65535"
 
@@ -122,7 +123,7 @@ def _process_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
     hosts = groups.get("pageservers", [])
     owners = {str(cluster.setting(hostvars, host, "pageserver_node_id")): host for host in hosts}
     for host in hosts:
-        count = cluster.number(hostvars[host].get("pageserver_processes", 1))
+        count = cluster.number(cluster.given(hostvars[host], "pageserver_processes"))
         if not cluster.is_whole(count) or not 1 <= count <= cluster.PROCESSES_MAX:
             yield f"pageserver_processes of {host} is {count!r}: use a whole number from 1 to {cluster.PROCESSES_MAX}"
         elif count > 1 and not groups.get("control_plane"):
@@ -152,7 +153,7 @@ def _undecided_mesh(groups: Groups, hostvars: HostVars) -> Iterator[str]:
 
 def _undecided_clients(groups: Groups, hostvars: HostVars) -> Iterator[str]:
     def is_undecided(host: str) -> bool:
-        has_firewall = boolean(hostvars[host].get("firewall_enabled", True), strict=False)
+        has_firewall = boolean(cluster.given(hostvars[host], "firewall_enabled"), strict=False)
         is_set = "firewall_client_networks" in hostvars[host]
         return has_firewall and not is_set and bool(cluster.client_ports(groups, hostvars, host))
 
@@ -276,7 +277,7 @@ def _floating_address_problems(groups: Groups, hostvars: HostVars) -> Iterator[s
         if (own := cluster.outside_address(hostvars, host)) in addresses:
             yield f"proxy_floating_address is {own}, the address of {host}: choose an unused address in the proxies' subnet"
     for host in wanted:
-        if (listen := hostvars[host].get("proxy_listen_address", "0.0.0.0")) not in ("0.0.0.0", "[::]"):
+        if (listen := cluster.given(hostvars[host], "proxy_listen_address")) not in ("0.0.0.0", "[::]"):
             yield f"proxy_listen_address of {host} is {listen}: unset it, so that the proxy also listens on proxy_floating_address"
 
 
@@ -293,7 +294,7 @@ def _balancer_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
 
 def _token_problems(groups: Groups, hostvars: HostVars, *, optional: bool) -> Iterator[str]:
     for host in groups.get("safekeepers", [])[:1]:
-        needed = not optional or boolean(hostvars[host].get("cluster_tokens", True))
+        needed = not optional or boolean(cluster.given(hostvars[host], "cluster_tokens"))
         if needed and not any(name in hostvars[host] for name in ("cluster_token_secret", "control_plane_password_key")):
             yield (
                 "cluster_token_secret is not set: the token signing keys of all services derive from it. Use 64 hexadecimal "
@@ -326,6 +327,7 @@ class FilterModule:
     def filters(self) -> dict[str, Any]:
         filters = {
             "neon_topology": cluster.topology,
+            "neon_defaults": lambda _: cluster.defaults(),
             "neon_machine": cluster.machine_of,
             "neon_units": cluster.units,
             "neon_firewall_rules": cluster.firewall_rules,

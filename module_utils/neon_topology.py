@@ -1,39 +1,21 @@
 """The cluster that an inventory describes: who runs what, where it answers, and who may talk to it.
 
-Invariant: pure functions of the groups and host variables; no fact and no host is needed. Roles, the firewall, the validation
-and the tests all read this one answer, Ansible by filter_plugins/neon_inventory.py. An inventory host is one instance of a
-service; several may share a machine (``neon_machine``), which is how one server runs a whole cluster.
+Invariant: functions of the groups, host variables and roles' defaults; no fact and no host is needed. Roles, the firewall,
+the validation and the tests all read this one answer, Ansible by filter_plugins/neon_inventory.py. An inventory host is one
+instance of a service; several may share a machine (``neon_machine``), which is how one server runs a whole cluster.
 """
 
+import functools
 import hashlib
 import ipaddress
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 Groups = Mapping[str, list[str]]
 HostVars = Mapping[str, Mapping[str, Any]]
 
-# The same numbers are the defaults of the roles; tests/unit/ansible compares the two.
-DEFAULTS = {
-    "storage_broker_port": 50051,
-    "safekeeper_pg_port": 5454,
-    "safekeeper_http_port": 7676,
-    "pageserver_pg_port": 6400,
-    "pageserver_http_port": 9898,
-    "compute_pg_port": 55433,
-    "compute_http_port": 3080,
-    "object_store_port": 8333,
-    "control_plane_port": 1234,
-    "compute_agent_http_port": 3079,
-    "compute_agent_first_port": 55500,
-    "proxy_pg_port": 5432,
-    "proxy_https_port": 443,
-    "proxy_http_port": 7001,
-    "bucket_mirror_http_port": 7690,
-    "monitoring_node_port": 9100,
-    "mesh_port": 51820,
-}
 ROLES = (
     "storage_broker",
     "safekeepers",
@@ -51,8 +33,23 @@ PROCESSES_MAX = 32  # pageservers of one inventory host
 PROCESS_ID_STEP = 1000  # between their node IDs
 
 
+@functools.cache
+def defaults() -> dict[str, Any]:
+    """Return the roles' defaults that are no templates. Ansible shows a role's defaults only to the plays that use it."""
+    import yaml  # hosts import this file too, and may lack the library
+
+    files = sorted(Path(__file__).resolve().parents[1].glob("roles/*/defaults/main.yml"))
+    found = {name: value for file in files for name, value in (yaml.safe_load(file.read_text()) or {}).items()}
+    return {name: value for name, value in found.items() if "{{" not in str(value)}
+
+
+def given(variables: Mapping[str, Any], name: str) -> Any:
+    """Return a host's value of a variable, or else its role's default."""
+    return variables.get(name, defaults().get(name))
+
+
 def setting(hostvars: HostVars, host: str, name: str) -> Any:
-    return number(hostvars[host].get(name, DEFAULTS.get(name)))
+    return number(given(hostvars[host], name))
 
 
 def number(value: Any) -> Any:
@@ -158,7 +155,7 @@ def pageserver_processes(count: Any, node_id: Any, pg_port: Any, http_port: Any)
 def pageservers_of(hostvars: HostVars, host: str) -> list[dict[str, Any]]:
     """``pageserver_processes`` of a host of group ``pageservers``."""
     first = (setting(hostvars, host, f"pageserver_{name}") for name in ("node_id", "pg_port", "http_port"))
-    return pageserver_processes(hostvars[host].get("pageserver_processes", 1), *first)
+    return pageserver_processes(given(hostvars[host], "pageserver_processes"), *first)
 
 
 def first_process(node_id: int, ids: Iterable[int]) -> int | None:
@@ -219,7 +216,7 @@ def nodes(groups: Groups, hostvars: HostVars) -> dict[str, list[dict[str, Any]]]
                 "port": int(node["pg_port"]),
                 "http_host": node["host"],
                 "http_port": int(node["http_port"]),
-                "zone": str(hostvars[node["name"]].get("pageserver_availability_zone", "default")),
+                "zone": str(given(hostvars[node["name"]], "pageserver_availability_zone")),
             }
             for node in known["pageservers"]
         ],
@@ -229,7 +226,7 @@ def nodes(groups: Groups, hostvars: HostVars) -> dict[str, list[dict[str, Any]]]
                 "host": node["host"],
                 "port": int(node["pg_port"]),
                 "http_port": int(node["http_port"]),
-                "zone": str(hostvars[node["name"]].get("safekeeper_availability_zone", "default")),
+                "zone": str(given(hostvars[node["name"]], "safekeeper_availability_zone")),
             }
             for node in known["safekeepers"]
         ],
@@ -239,7 +236,7 @@ def nodes(groups: Groups, hostvars: HostVars) -> dict[str, list[dict[str, Any]]]
                 "url": node["url"],
                 "pg_versions": list(offered),
                 **({"cores": int(cores)} if (cores := hostvars[node["name"]].get("postgres_host_cores")) else {}),
-                "zone": str(hostvars[node["name"]].get("compute_agent_availability_zone", "default")),
+                "zone": str(given(hostvars[node["name"]], "compute_agent_availability_zone")),
             }
             for node in known["compute_agents"]
             if (offered := hostvars[node["name"]].get("postgres_offered"))

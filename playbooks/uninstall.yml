@@ -49,7 +49,7 @@
   tasks:
     - name: List the registered nodes (if the cluster no longer exists, add its control planes to uninstall)
       neon_api:
-        url: http://{{ cluster_address }}:{{ control_plane_port | default(1234) }}/control/v1/{{ item }}
+        url: http://{{ cluster_address }}:{{ control_plane_port | default(cluster_defaults.control_plane_port) }}/control/v1/{{ item }}
         token: "{{ cluster_operator_tokens.infra }}"
       loop: [safekeeper, node]
       register: __known

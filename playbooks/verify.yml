@@ -62,7 +62,7 @@
   tasks:
     - name: Check the broker's status
       ansible.builtin.uri:
-        url: http://{{ cluster_local_address }}:{{ storage_broker_port | default(50051) }}/status
+        url: http://{{ cluster_local_address }}:{{ storage_broker_port | default(cluster_defaults.storage_broker_port) }}/status
       when: inventory_hostname in groups['storage_broker']
 
     # The services work with any one broker, so a blocked path to another would show only when it is needed.
@@ -77,7 +77,7 @@
 
     - name: Check the safekeeper's status
       ansible.builtin.uri:
-        url: http://{{ cluster_local_address }}:{{ safekeeper_http_port | default(7676) }}/v1/status
+        url: http://{{ cluster_local_address }}:{{ safekeeper_http_port | default(cluster_defaults.safekeeper_http_port) }}/v1/status
         return_content: true
       register: safekeeper
       failed_when: safekeeper is failed or safekeeper.json.id != safekeeper_node_id | int or safekeeper.json.wal_refused is string
@@ -85,7 +85,7 @@
 
     - name: Fetch the safekeeper's metrics
       ansible.builtin.uri:
-        url: http://{{ cluster_local_address }}:{{ safekeeper_http_port | default(7676) }}/metrics
+        url: http://{{ cluster_local_address }}:{{ safekeeper_http_port | default(cluster_defaults.safekeeper_http_port) }}/metrics
         return_content: true
       register: metrics
       when: inventory_hostname in groups['safekeepers']

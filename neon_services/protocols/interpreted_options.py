@@ -1,6 +1,6 @@
 """How a pageserver asks a safekeeper for plain or for interpreted WAL: options in the startup packet of its connection.
 
-Interpreted WAL is what the records do to pages, and only to those of one shard (wal/interpreted_encoding.py). The option ``protocol`` is
+Interpreted WAL is what the records do to pages, and only to those of one shard. The option ``protocol`` is
 JSON: ``{"type":"vanilla"}`` for plain WAL, as when it is missing, or ``{"type":"interpreted","args":{"format":"protobuf" or
 "bincode","compression":null or {"zstd":{"level":n}}}}``. That one needs ``shard_count``, ``shard_number`` and
 ``shard_stripe_size``, too (a tenant that is not sharded: 0, 0 and any size).

@@ -38,7 +38,7 @@
   vars: &questions
     __cluster_asks: "{{ 'control_plane' in cluster_machine.runs and cluster_token_secret is match('[0-9a-f]{64}$') }}"
     __cluster_control_plane:
-      url: http://{{ cluster_address }}:{{ control_plane_port | default(1234) }}
+      url: http://{{ cluster_address }}:{{ control_plane_port | default(cluster_defaults.control_plane_port) }}
       token: "{{ cluster_operator_tokens.infra }}"
       nodes: "{{ cluster_topology | neon_known_nodes }}"
     __cluster_questions: "{{ cluster_machine | neon_questions(cluster_topology, hostvars) }}"
@@ -78,6 +78,11 @@
   run_once: true
   tags: [always]
 
+- name: Find the faults
+  ansible.builtin.import_tasks: find_faults.yml
+  run_once: true
+  tags: [always]
+
 - name: Fail if preflight found problems
   ansible.builtin.assert:
     that: __cluster_faults | length == 0
@@ -85,14 +90,6 @@
     quiet: true
   run_once: true
   vars:
-    __cluster_faults: >-
-      {{ groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars, __cluster_runs and __cluster_keys | length == 0)
-         + groups | neon_certificate_problems(hostvars) + groups | neon_postgres_problems(hostvars, __cluster_answers) + __cluster_secrets.faults
-         + __cluster_wanted_projects | neon_project_problems([] if __cluster_is_new else __cluster_listed_projects)
-         + groups | neon_acme_problems(hostvars)
-         + ([] if __cluster_runs else __cluster_mixed)
-         + __cluster_answers | dict2items | rejectattr('value.skipped', 'defined') | items2dict | neon_faults(ansible_version.full, now().timestamp())
-         + __cluster_outages.refused }}
     __cluster_away: >-
       {{ ansible_play_hosts_all | difference(ansible_play_hosts)
          | map('regex_replace', '$', ': unreachable. Check that ssh can connect with its ansible_host, ansible_port and ansible_user') }}

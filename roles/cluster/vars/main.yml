@@ -1,9 +1,11 @@
+# The defaults of all roles, for tasks that run before a role or without it.
+cluster_defaults: "{{ none | neon_defaults }}"
 # One answer for all roles: see module_utils/neon_topology.py.
 cluster_topology: "{{ groups | neon_topology(hostvars) }}"
 cluster_machine: "{{ groups | neon_machine(hostvars, inventory_hostname, ansible_play_hosts_all) }}"
 cluster_address: "{{ hostvars | neon_address(inventory_hostname) }}"
-# Where services of this machine listen, but for clients' ports, and where they are reached from here. In a dry run on a bare host, which
-# has no place in the mesh yet, that is where nobody waits for an answer.
+# Where services of this machine listen, but for clients' ports, and where they are reached from here. In a dry run, a bare host is not in
+# the mesh yet, so requests go to loopback, where they fail at once instead of timing out.
 cluster_listen_address: "{{ cluster_address if cluster_mesh else '0.0.0.0' }}"
 cluster_local_address: "{{ cluster_address if cluster_mesh and (mesh_found | default({})).public_key | default(true) else '127.0.0.1' }}"
 cluster_mesh: "{{ mesh_network | default('') | length > 0 }}"
@@ -29,20 +31,20 @@ __cluster_listed_projects: >-
 __cluster_keys: >-
   {{ __cluster_answers.values() | map(attribute='token_keys', default='') | select | reject('eq', cluster_open_keys) | list }}
 
-# What this host needs outside the cluster. The defaults are those of the roles, which have not been read yet.
+# What this host needs outside the cluster.
 __cluster_backs_up_here: >-
   {{ 'control_plane' in group_names and backup_branches | default([], true) | length > 0
      and inventory_hostname == backup_host | default(groups.control_plane | first) }}
 __cluster_backups:
   target: "{{ backup_target | default('', true) }}"
-  drill_directory: "{{ backup_drill_directory | default('/var/tmp') }}"
+  drill_directory: "{{ backup_drill_directory | default(cluster_defaults.backup_drill_directory) }}"
   endpoint: "{{ backup_s3_endpoint | default('', true) }}"
-  region: "{{ backup_s3_region | default('us-east-1') }}"
+  region: "{{ backup_s3_region | default(cluster_defaults.backup_s3_region) }}"
   access_key: "{{ backup_s3_access_key | default('', true) }}"
   secret_key: "{{ backup_s3_secret_key | default('', true) }}"
   ca_certificate: "{{ backup_s3_ca_certificate | default('', true) }}"
 __cluster_alertmanagers: >-
-  {{ monitoring_alertmanagers | default([], true) | neon_list if 'monitoring' in group_names and monitoring_enabled | default(true) | bool else [] }}
+  {{ monitoring_alertmanagers | default([], true) | neon_list if 'monitoring' in group_names and monitoring_enabled | default(cluster_defaults.monitoring_enabled) | bool else [] }}
 __cluster_issuer: "{{ control_plane_oidc_issuer | default('', true) if 'control_plane' in group_names else '' }}"
 __cluster_outages: >-
   {{ dict(ansible_play_hosts | zip(ansible_play_hosts | map('extract', hostvars, '__cluster_outside')))
@@ -53,7 +55,7 @@ cluster_outages: "{{ (__cluster_outside | default({})).faults | default({}) | li
 # Keys and tokens of the services on this machine; role tokens writes them.
 cluster_token_dir: "{{ cluster_config_dir }}/tokens"
 cluster_public_keys: "{{ cluster_token_dir }}/keys.pem"
-# Stands in for the secret in a cluster of release 0.1.0 that has none. No service asks for a token that is made of it.
+# Stands in for the secret in a cluster that runs without tokens. No service asks for a token that is made of it.
 cluster_open_secret: "{{ 'no secret' | hash('sha256') }}"
 cluster_open_keys: "{{ cluster_open_secret | neon_public_keys(cluster_token_epoch) }}"
 # Where the recovery drill and the backups leave their metrics for node_exporter.

@@ -1,7 +1,7 @@
 # Included when keys for tokens have changed: endpoints that run get a new token from a control plane, and go on.
 - name: Send new tokens to the running endpoints
   neon_api:
-    url: "http://{{ address }}:{{ control_plane_port | default(1234) }}/control/v1/compute_host/{{ compute_agent_id }}/configure"
+    url: "http://{{ address }}:{{ control_plane_port | default(cluster_defaults.control_plane_port) }}/control/v1/compute_host/{{ compute_agent_id }}/configure"
     method: POST
     token: "{{ cluster_operator_tokens.infra }}"
     timeout_s: 600

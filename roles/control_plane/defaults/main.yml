@@ -4,7 +4,7 @@ control_plane_listen_address: "{{ cluster_listen_address }}"
 control_plane_port: 1234
 control_plane_remote_storage: "{{ remote_storage_control_plane }}"
 # Where clients reach the proxies: the port in connection strings.
-control_plane_proxy_port: "{{ cluster_topology.proxies | map(attribute='pg_port') | first | default(5432) }}"
+control_plane_proxy_port: "{{ cluster_topology.proxies | map(attribute='pg_port') | first | default(cluster_defaults.proxy_pg_port) }}"
 # How long a pageserver or compute host may be unreachable before failover; null: 2.5 to 10 s, by the failure.
 control_plane_max_offline_interval_s: null
 control_plane_secondaries: true

@@ -1,7 +1,7 @@
 __control_plane_key_file: "{{ cluster_config_dir }}/control_plane-passwords.key"
 __control_plane_signing_key: "{{ cluster_token_dir }}/signing.pem"
 __control_plane_state_dir: /var/lib/neon-control-plane
-__control_plane_https_port: "{{ cluster_topology.proxies | map(attribute='https_port') | first | default(443) }}"
+__control_plane_https_port: "{{ cluster_topology.proxies | map(attribute='https_port') | first | default(cluster_defaults.proxy_https_port) }}"
 __control_plane_oidc_file: "{{ cluster_config_dir }}/control_plane-oidc.json"
 __control_plane_oidc_settings:
   allowed_groups: "{{ control_plane_oidc_allowed_groups | neon_list | map('string') | list }}"

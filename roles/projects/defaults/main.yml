@@ -1,6 +1,6 @@
 # Projects with their branches: see meta/argument_specs.yml. What the inventory does not list stays as it is.
 projects_list: "{{ neon_projects | default([]) }}"
-projects_api_url: http://{{ cluster_local_address }}:{{ control_plane_port | default(1234) }}/api/v2
+projects_api_url: http://{{ cluster_local_address }}:{{ control_plane_port | default(cluster_defaults.control_plane_port) }}/api/v2
 projects_api_key_file: "{{ cluster_config_dir }}/ansible-api.key"
 # A file on the control node that gets the connection string of the first project, password included.
 projects_uri_file: "{{ __projects_uri_file }}"

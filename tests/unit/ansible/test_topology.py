@@ -1,13 +1,13 @@
 """What an inventory means and what is wrong with it, as pure functions."""
 
 import copy
+import re
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
-import yaml
 
 from tests.unit.ansible.inventory_support import MAIN, TENANT, Inventory
 
@@ -206,12 +206,12 @@ def test_comments_fit_nftables(topology: ModuleType, inventory: Inventory) -> No
             assert len(rule["comment"]) < 128
 
 
-def test_the_numbers_are_the_roles_defaults(topology: ModuleType) -> None:
-    roles = Path(topology.__file__ or "").parents[1] / "roles"
-    defaults: dict[str, Any] = {}
-    for file in roles.glob("*/defaults/main.yml"):
-        defaults |= yaml.safe_load(file.read_text()) or {}
-    assert {name: defaults[name] for name in topology.DEFAULTS} == topology.DEFAULTS
+def test_no_task_repeats_the_default_of_a_role(topology: ModuleType) -> None:
+    root = Path(topology.__file__ or "").parents[1]
+    files = [root / "site.yml", *root.glob("playbooks/*.yml"), *root.glob("roles/**/*.yml"), *root.glob("roles/**/*.j2")]
+    literals = {found for file in files for found in re.findall(r"(\w+) \| default\((\d+|true|'[^']+')[,)]", file.read_text())}
+    assert {name for name, _ in literals} & topology.defaults().keys() == set()
+    assert topology.setting({"a": {}}, "a", "safekeeper_pg_port") == 5454
 
 
 def test_the_table_of_ports_is_what_the_firewall_opens(topology: ModuleType) -> None:
@@ -225,7 +225,7 @@ def test_the_table_of_ports_is_what_the_firewall_opens(topology: ModuleType) -> 
             found.setdefault((port, "clients", "outside"), []).append(host)
         for rule in topology.firewall_rules(groups, hostvars, host):
             found.setdefault((rule["port"], rule["comment"].partition(" from ")[2], "mesh"), []).append(host)
-    rows = [f"| {topology.DEFAULTS['mesh_port']}, UDP | all | all | outside |"]
+    rows = [f"| {topology.defaults()['mesh_port']}, UDP | all | all | outside |"]
     for (port, users, network), hosts in sorted(found.items(), key=lambda row: row[0][2], reverse=True):
         rows.append(f"| {port} | {'all' if len(hosts) == len(topology.ROLES) else ', '.join(hosts)} | {users} | {network} |")
     document = (Path(topology.__file__ or "").parents[1] / "docs/operate/security.md").read_text().splitlines()
