@@ -148,10 +148,10 @@ affected: $(UNLESS_LISTING) ## List and run the quick parts that the working tre
 flaky: lab-check packages venv ext ## Look for tests that depend on luck: 5 shuffled rounds on busy cores (or one ROUND), and 50 REPEATS of tests with threads or deadlines
 	@tools/part --run python -m tests.flaky $(if $(ROUND),--round $(ROUND)) $(if $(REPEATS),--repeats $(REPEATS))
 
-release-gate: $(UNLESS_LISTING) ## What a release must pass on one clean commit; it resumes (PARTS="name ..." runs only these, LIST=yes nothing)
+release-gate: $(UNLESS_LISTING) $(if $(ONLY_LIST),,debian-venv) ## What a release must pass on one clean commit; it resumes (PARTS="name ..." runs only these, LIST=yes nothing)
 	@python -m tests.shards.gate $(PARTS) $(if $(ONLY_LIST),--list)
 
-rotation: $(UNLESS_LISTING) ## The parts outside the gate, the oldest result first (MINUTES=300 of one core, LIST=yes)
+rotation: $(UNLESS_LISTING) $(if $(ONLY_LIST),,debian-venv) ## The parts outside the gate, first those that a release needs (MINUTES=300 of one core, LIST=yes)
 	@python -m tests.shards.gate --rotate $(PARTS) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY_LIST),--list)
 
 test-all: test packages ## Everything: make test and every shard, without recording results (hours)

@@ -17,6 +17,7 @@ RELEASES = {
     "0.6.0": "982bf42f",
     "0.7.0": "1289e0e4",
 }
+LAST_RELEASE = [*RELEASES.values()][-1]
 _PRINT_LIBRARIES = "import sysconfig; print(sysconfig.get_path('purelib'))"
 
 

@@ -26,7 +26,7 @@ from tests.support.control_plane_support import Project, Whole, running_whole
 from tests.support.follow_support import PASSWORD, Sources
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.quick]
 
 EXAMPLES = 10
 

@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 
 from tests.support.console_support import new_tab
 
-pytestmark = [pytest.mark.long]
+pytestmark = [pytest.mark.long, pytest.mark.quick]
 
 
 def test_the_proxy_serves_it_at_console_zone_with_a_strict_cookie(browser, site):

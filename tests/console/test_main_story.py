@@ -5,7 +5,7 @@ from playwright.sync_api import expect
 
 from tests.support.console_support import LOCAL_TIME, new_tab, running_site
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long, pytest.mark.quick]
 
 
 def test_a_dropped_table_is_found_previewed_and_restored(browser):

@@ -6,7 +6,7 @@ from playwright.sync_api import expect
 from neon_services.control_plane.console.files import STATIC
 from tests.support.console_support import Project, new_tab
 
-pytestmark = [pytest.mark.long]
+pytestmark = [pytest.mark.long, pytest.mark.quick]
 
 GLOBAL = ("projects", "people", "keys", "audit", "cluster")
 PAGES = sorted({path.stem for path in STATIC.glob("pages/*.js")} - {"login"})

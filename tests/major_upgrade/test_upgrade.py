@@ -22,7 +22,7 @@ from tests.support.histories import Clients
 from tests.support.upgrade_support import Upgradable, UpgradeFailed
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.quick]
 
 _DATA = """
 create table t (id serial primary key, v int, tags int[], place point, body text);

@@ -30,6 +30,11 @@ class Part:
         return self.minutes or results.minutes(self.name)
 
     @property
+    def runs_services(self) -> bool:
+        """Whether it starts the services with the Python that runs it. Hosts and images have Debian's anyway."""
+        return bool(re.search(r"tests/integration|tests\.(aging|history|partitions|differential)", self.command))
+
+    @property
     def argv(self) -> list[str]:
         return ["tools/part", self.name, "bash", "-ec", self.command]
 
@@ -61,13 +66,12 @@ def _folder(name: str) -> Part:
     return Part(name, f"{_PYTEST} -m 'not smoke' tests/integration/{name}")
 
 
-def _split(name: str, files: str, folder: str = "", pytest: str = _PYTEST) -> list[Part]:
-    """A folder of tests as two parts: these files, and all others."""
-    folder, pytest = folder or f"tests/integration/{name}", f"{pytest} -m 'not smoke'"
-    quick = [f"{folder}/test_{file}.py" for file in files.split()]
+def _split(name: str, folder: str = "", pytest: str = _PYTEST, but: str = "") -> list[Part]:
+    """A folder of tests as two parts: those that are marked quick, and the others ``but`` some files."""
+    folder = folder or f"tests/integration/{name}"
     return [
-        Part(f"{name}-quick", " ".join([pytest, *quick])),
-        Part(name, " --ignore=".join([f"{pytest} {folder}", *quick])),
+        Part(f"{name}-quick", f"{pytest} -m 'quick and not smoke' {folder}"),
+        Part(name, " --ignore=".join([f"{pytest} -m 'not quick and not smoke' {folder}", *but.split()])),
     ]
 
 
@@ -84,24 +88,26 @@ def _stories(paths: str, files: str, names: str) -> Shard:
     return Shard(" ".join([paths, *(f"tests/stories/{file}" for file in files.split())]), parts, kind="story")
 
 
-def _on_conda(major: int, *more: Part) -> Shard:
+def _of_major(major: int, kinds: str = "quick suites internals history differential follow processes") -> list[Part]:
+    """The matrix of the tests that run on each major, with conda-forge's build where the machine has none."""
     run = f"python -m tests.majors {major}"
-    parts = [
-        Part(f"quick-{major}", f"{run} {_SHORT_DIFFERENTIAL}"),
-        Part(f"suites-{major}", f"{run} tests.suites"),
-        Part(f"internals-{major}", f"{run} {_PREFETCH} {_SESSIONS_AND_ROWS}"),
-        Part(f"history-{major}", f"{run} tests.history"),
-        Part(f"differential-{major}", f"{run} tests.differential --shrink 0"),
-        Part(f"follow-{major}", f"{run} {_FOLLOWING}"),
-        Part(f"processes-{major}", f"{_MAKE} test-major MAJOR={major}"),
-    ]
-    return Shard(f"{_DIFFERS_BY_MAJOR} tests/majors.py tests/postgres_", [*parts, *more])
+    commands = {
+        "quick": f"{run} {_SHORT_DIFFERENTIAL}",
+        "suites": f"{run} tests.suites",
+        "internals": f"{run} pytest -q {_PREFETCH} {_SESSIONS_AND_ROWS}",
+        "history": f"{run} tests.history",
+        "differential": f"{run} tests.differential --shrink 0",
+        "follow": f"{run} {_FOLLOWING}",
+        "processes": f"{_MAKE} test-major MAJOR={major}",
+    }
+    return [Part(f"{kind}-{major}", commands[kind]) for kind in kinds.split()]
 
 
 _DIFFERS_BY_MAJOR = "postgres_ext/ ground/postgres_majors.py wal/ compute/catalog/ compute/datadir/"
+_OTHER_MAJORS = f"{_DIFFERS_BY_MAJOR} tests/majors.py tests/postgres_"
 _PAGES = "postgres_ext/ neon_native/ wal/ pageserver/ingest/ pageserver/read/ pageserver/layers/ pageserver/compaction/"
-#: What all tests depend on without importing it.
-_COMMON = "tests/conftest.py tests/integration/conftest.py requirements.lock"
+#: What all tests depend on.
+_COMMON = "tests/support/ tests/conftest.py tests/integration/conftest.py requirements.lock"
 _DEPLOYMENT = "site.yml roles/ library/ module_utils/ *_plugins/ plugins/ playbooks/ inventory/ ansible.cfg"
 _GUARDS = "CLUSTER_SEQUENCE='[destroy, create, prepare, converge, idempotence, verify, destroy]'"
 _GROWTH = "CLUSTER_SEQUENCE='[destroy, create, check, converge, side_effect, destroy]'"
@@ -113,13 +119,14 @@ _SHORT_DIFFERENTIAL = "tests.differential --seed ${NEON_SEED:-3} --steps 60 --re
 _FOLLOWING = "pytest -q " + " ".join(
     f"tests/integration/follow/test_{name}.py" for name in ("regression", "logical_regression", "equality")
 )
-_PREFETCH = "pytest -q tests/integration/compute/test_prefetch.py tests/integration/compute/test_round_trips.py"
+_PREFETCH = "tests/integration/compute/test_prefetch.py tests/integration/compute/test_round_trips.py"
 _SESSIONS_AND_ROWS = " ".join(
     f"tests/integration/{name}.py"
     for name in ("sessions/test_state", "sessions/test_protocol", "sessions/test_pools", "rows/test_history")
 )
 _EXTENSIONS_SUITES = "tests/extensions/test_suites.py"
 _LOGICAL = "busy_source logical logical_regression providers"
+_LOGICAL_FILES = " ".join(f"tests/integration/follow/test_{name}.py" for name in _LOGICAL.split())
 _FEW_SCHEDULES = "python -m simulation --schedules 1000 --first 100; python -m simulation.failover --first 512 --schedules 10"
 _MORE_SCHEDULES = "NEON_SIM_SEEDS=3000 pytest -q " + " ".join(
     f"tests/simulation/test_{world}.py::test_schedules" for world in ("consensus", "services")
@@ -139,7 +146,7 @@ SHARDS = {
     ),
     "console": Shard(
         "control_plane/console/ proxy/https/ tests/console/ tests/support/console_support.py tools/javascript/",
-        _split("browser", "main_story pages login", "tests/console", "pytest -q"),
+        _split("browser", "tests/console", "pytest -q"),
         kind="browser",
     ),
     "safekeepers": Shard(
@@ -147,7 +154,7 @@ SHARDS = {
         " neon_native/threads/"
         f" {_COMMON} wal/ tests/*/safekeeper/ tests/integration/membership/ tests/unit/wal tests/unit/protocols/",
         [
-            *_split("safekeeper", "safekeeper_crashes safekeeper_offload_postgres walproposer"),
+            *_split("safekeeper"),
             _folder("membership"),
             _slow_units("safekeeper", "safekeeper wal walproposer protocols"),
         ],
@@ -170,9 +177,8 @@ SHARDS = {
         f"{_COMMON} compute/ compute_host/ walproposer/ postgres_ext/neon/ pageserver/page_service/"
         " tests/integration/compute/ tests/fuzz/page_mask",
         [
-            _split("compute", "compute_eviction restarts")[0],
-            _split("compute", "compute_eviction restarts prefetch round_trips")[1],
-            Part("prefetch", _PREFETCH),
+            *_split("compute", but=_PREFETCH),
+            Part("prefetch", f"pytest -q {_PREFETCH}"),
         ],
     ),
     "connections": Shard(
@@ -183,8 +189,8 @@ SHARDS = {
         " admin/findings.py protocols/judgement.py protocols/node_status.py ground/disk_watch.py ground/disk_gate.py"
         " control_plane/proxy_api.py protocols/links.py pageserver/walreceiver/ tests/partitions/",
         [
-            *_split("endpoints", "compute_agent pooler"),
-            *_split("sessions", "state protocol pools"),
+            *_split("endpoints"),
+            *_split("sessions"),
             Part("suites-resuming", "python -m tests.suites --force resume"),
             Part("drivers", "python -m tests.drivers"),
             _folder("proxy"),
@@ -197,7 +203,7 @@ SHARDS = {
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/ pytest_plugin/"
         f" {_COMMON} tests/unit/control_plane/ tests/unit/reference/ tests/integration/rows/ tests/differential/undo/",
         [
-            *_split("api", "api_restore owner"),
+            *_split("api"),
             _folder("rows"),
             Part("undo-random", "python -m tests.differential.undo.histories --rounds 100"),
             Part("undo-regression", "python -m tests.differential.undo.regression --share 0.03"),
@@ -207,14 +213,14 @@ SHARDS = {
     ),
     "clients": Shard(
         "control_plane/api/ control_plane/console/ proxy/https/ docs/guides/ tests/clients/",
-        _split("published-clients", "neon_clients", "tests/clients", "python -m tests.clients pytest -q"),
+        _split("published-clients", "tests/clients", "python -m tests.clients pytest -q"),
     ),
     "manual": Shard(
         "admin/ local/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
         " tools/ tests/integration/operator/ tests/manual/ tests/benchmarks/ tests/unit/test_"
         " tests/flaky/ tests/container/ Dockerfile .dockerignore compose.yaml .python-version",
         [
-            *_split("operator", "admin lab"),
+            *_split("operator"),
             _slow_units("release", "test_*.py"),
             Part("debian-python", f"{_MAKE} test-debian-python"),
             Part("container", "python -m tests.container pytest -q tests/container"),
@@ -230,9 +236,8 @@ SHARDS = {
         "source/ compute*follow* control_plane/*follow* admin/follow.py protocols/follow.py */subscriber.c"
         " pageserver/ingest/ tests/*/follow/ tests/applications/ docs/use/follow.md",
         [
-            _split("follow", "cutover equality")[0],
-            _split("follow", f"cutover equality {_LOGICAL}")[1],
-            Part("follow-logical", _split("follow", _LOGICAL)[0].command),
+            *_split("follow", but=_LOGICAL_FILES),
+            Part("follow-logical", f"{_PYTEST} -m 'not smoke' {_LOGICAL_FILES}"),
             Part("differential-follow", "python -m tests.differential --follow 25 --shrink 0"),
             Part("differential-logical", "python -m tests.differential --logical"),
             Part("applications", "python -m tests.applications pytest -q tests/applications"),
@@ -268,7 +273,7 @@ SHARDS = {
             Part("cassert-quick", f"{_WITH_ASSERTIONS} {_SHORT_DIFFERENTIAL}"),
             Part("suites-cassert", f"{_WITH_ASSERTIONS} tests.suites --evicting"),
             Part("misses-cassert", f"{_WITH_ASSERTIONS} tests.suites --force misses"),
-            Part("prefetch-cassert", f"{_WITH_ASSERTIONS} {_PREFETCH}"),
+            Part("prefetch-cassert", f"{_WITH_ASSERTIONS} pytest -q {_PREFETCH}"),
             Part("replicas-cassert", f"{_WITH_ASSERTIONS} pytest -q tests/integration/compute/test_read_only.py"),
             Part("differential-cassert", f"{_WITH_ASSERTIONS} tests.differential --readers 12 --shrink 0"),
             Part("suites-lto", f"{_WITH_LTO} tests.suites --evicting"),
@@ -280,27 +285,27 @@ SHARDS = {
         "neon_native/ postgres_ext/waldec/ pageserver/read/ pageserver/layers/ pageserver/timeline/ tests/fuzz/ tests/races/",
         [Part("fuzzers", "pytest -q tests/fuzz tests/races")],
     ),
-    "postgres-16": _on_conda(16),
+    "postgres-16": Shard(_OTHER_MAJORS, _of_major(16)),
     "other-major": Shard(
         f"{_DIFFERS_BY_MAJOR} compute/node/pooler tests/suites/ tests/pgvector/ tests/extensions/ */extensions.py",
         [
-            Part("quick-17", f"python -m tests.majors 17 {_SHORT_DIFFERENTIAL}"),
+            *_of_major(17, "quick internals follow"),  # the other kinds run on 17 by default, in the image of Debian 13
             Part("suites-15", f"{_ON_DEBIAN_12} python -m tests.suites"),
             Part("history-other-major", "python -m tests.history --other-release"),
             Part("processes-other-major", f"{_MAKE} test-other-major"),
-            Part("internals-17", f"python -m tests.majors 17 {_PREFETCH} {_SESSIONS_AND_ROWS}"),
-            Part("follow-17", f"python -m tests.majors 17 {_FOLLOWING}"),
             Part("applications-17", "python -m tests.majors 17 tests.applications pytest -q tests/applications"),
             Part("pgvector", "python -m tests.majors 17 pytest -q tests/pgvector"),
             Part("extensions-quick", f"python -m tests.extensions pytest -q tests/extensions --ignore={_EXTENSIONS_SUITES}"),
             Part("extensions", f"python -m tests.extensions pytest -q {_EXTENSIONS_SUITES}"),
         ],
     ),
-    "postgres-18": _on_conda(18, Part("features-18", "python -m tests.majors 18 pytest -q tests/postgres_18")),
+    "postgres-18": Shard(
+        _OTHER_MAJORS, [*_of_major(18), Part("features-18", "python -m tests.majors 18 pytest -q tests/postgres_18")]
+    ),
     "major-upgrades": Shard(
         "neon_services/*upgrade* tests/major_upgrade/ pageserver/read/eras.py ground/postgres_majors.py",
         [
-            *_split("major-upgrade", "upgrade", "tests/major_upgrade", f"{_WITH_MAJORS} pytest -q"),
+            *_split("major-upgrade", "tests/major_upgrade", f"{_WITH_MAJORS} pytest -q"),
             Part("differential-upgrade", f"{_WITH_MAJORS} tests.differential --upgrades --shrink 0"),
         ],
     ),

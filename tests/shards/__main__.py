@@ -7,6 +7,7 @@ import sys
 from collections.abc import Sequence
 from itertools import chain
 
+from tests.releases import LAST_RELEASE
 from tests.shards import PARTS, REPOSITORY, SHARDS, Part, choice
 
 
@@ -18,10 +19,9 @@ def run(parts: Sequence[Part], beside: Sequence[str] = ()) -> int:
 
 
 def explain(heading: str, paths: Sequence[str], parts: Sequence[Part]) -> None:
-    direct, imported = choice.called_for(paths), choice.reached_by_imports(paths)
-    print(f"{heading}: {', '.join(direct) or 'no shard'}" + (f"; by imports: {', '.join(imported)}" if imported else ""))
-    wanted = dict.fromkeys([*choice.own_parts(paths), *(SHARDS[name].quick for name in direct + imported)])
-    if left_out := [part.name for part in wanted if part not in parts]:
+    names = choice.called_for(paths)
+    print(f"{heading}: {', '.join(names) or 'no shard'}")
+    if left_out := [SHARDS[name].quick.name for name in names if SHARDS[name].quick not in parts]:
         print(f'there is no time for: make shard SHARD="{" ".join(left_out)}"')
 
 
@@ -43,7 +43,7 @@ def main() -> int:
     try:
         if arguments.affected:
             base = arguments.base or choice.default_base(REPOSITORY)
-            paths = choice.working_paths(REPOSITORY, base)
+            paths = choice.changed_paths(REPOSITORY, base)
             parts = choice.for_change(paths, REPOSITORY)
             explain(f"compared with {base}, the working tree calls for", paths, parts)
         elif names := list(SHARDS) if arguments.all else arguments.names:
@@ -52,11 +52,11 @@ def main() -> int:
         else:
             for name, shard in SHARDS.items() if arguments.list else ():
                 print(f"{name:17} {', '.join(f'{part.name} ({part.cost})' for part in shard.parts)}")
-            paths = choice.recent_paths(REPOSITORY)
-            parts = choice.for_ci(paths, choice.commit_number(REPOSITORY))
-            explain("the recent commits call for", paths, parts)
+            paths = choice.changed_paths(REPOSITORY, LAST_RELEASE)
+            parts = choice.for_ci(paths)
+            explain("the changes since the last release call for", paths, parts)
     except subprocess.CalledProcessError:
-        parser.error("git could not list the changes, for the reason above")
+        parser.error("git could not list the changes, for the reason above. A shallow clone needs git fetch --unshallow")
     print(f"to run, about {sum(part.cost for part in parts)} minutes of one core:", *(part.name for part in parts), flush=True)
     return 0 if arguments.list else run(parts, arguments.beside)
 

@@ -24,11 +24,14 @@ from typing import IO
 
 from neon_services.ground import linux
 from neon_services.local.processes import descendants
-from tests.releases import RELEASES
-from tests.shards import GATE, MAKE_TEST, PARTS, REPOSITORY, Part, results
+from tests.releases import LAST_RELEASE
+from tests.shards import GATE, MAKE_TEST, REPOSITORY, SHARDS, Part, Shard, results
 from tests.shards.results import FAILED, PASSED, Result
 
 ROTATION_MINUTES = 300
+#: A release needs so many core-minutes of the rotating parts whose paths have not changed.
+UNCHANGED_MINUTES = 150
+_FLAKY = "flaky-"
 _CORES = 2
 _GRACE_S = 2
 #: These variables change what tests do, and a result must depend on the commit alone.
@@ -66,14 +69,15 @@ def core_minutes(parts: Sequence[Part], known: Mapping[str, Result]) -> int:
 
 
 class Gate:
-    """The results of one clone. ``fixed`` parts must pass on its commit, and ``rotating`` ones since ``release``."""
+    """The results of one clone. ``fixed`` parts must pass on its commit, and some parts of ``rotating`` since ``release``."""
 
-    def __init__(self, repository: Path, fixed: Sequence[Part], rotating: Sequence[Part], release: str) -> None:
-        self._repository, self.fixed, self.rotating, self._release = repository, fixed, rotating, release
+    def __init__(self, repository: Path, fixed: Sequence[Part], rotating: Sequence[Shard], release: str) -> None:
+        self._repository, self.fixed, self._shards, self._release = repository, fixed, rotating, release
+        self.rotating = [part for shard in rotating for part in shard.parts if part not in fixed]
         self._file = results.PATH.relative_to(REPOSITORY)
         self.commit = self._current_commit()
         recorded = results.read(repository / self._file)
-        self.results = {part.name: recorded.get(part.name, Result()) for part in (*fixed, *rotating)}
+        self.results = {part.name: recorded.get(part.name, Result()) for part in (*fixed, *self.rotating)}
 
     def _git(self, *arguments: str) -> str:
         done = subprocess.run(["git", *arguments], cwd=self._repository, text=True, capture_output=True, check=False)
@@ -98,12 +102,12 @@ class Gate:
         return [part for part in parts if self.results[part.name].commit != self.commit]
 
     def rotation(self, minutes: int) -> list[Part]:
-        """Return the next rotating parts that fit the time, but at least one: earlier failures, then the oldest results."""
-        recent = self._commits_since_release()
+        """Return the next rotating parts that fit the time, but at least one: failures, demanded parts, then the oldest."""
+        demanded = self.demanded()
 
         def age(part: Part) -> tuple[bool, bool, str]:
             result = self.results[part.name]
-            return result.outcome != FAILED, result.commit in recent, result.ended
+            return result.outcome != FAILED, part not in demanded, result.ended
 
         chosen: list[Part] = []
         for part in sorted(self.due(self.rotating), key=age):
@@ -111,13 +115,31 @@ class Gate:
                 chosen.append(part)
         return chosen
 
+    def demanded(self) -> list[Part]:
+        """Return the rotating parts that have yet to pass before a release.
+
+        Those are the parts whose paths have changed since the last release, the oldest of the others, and one flaky round.
+        """
+        recent, paths = self._commits_since_release(), self._git("diff", "--name-only", "--no-renames", self._release, "HEAD")
+        changed = {part for shard in self._shards if any(map(shard.covers, paths.splitlines())) for part in shard.parts}
+        passed = [part for part in self.rotating if (one := self.results[part.name]).outcome == PASSED and one.commit in recent]
+        oldest_first = sorted(self.rotating, key=lambda part: (part not in passed, self.results[part.name].ended))
+        chosen = [part for part in oldest_first if part.name.startswith(_FLAKY)][:1]
+        unchanged: list[Part] = []
+        for part in (part for part in oldest_first if not part.name.startswith(_FLAKY)):
+            if part in changed:
+                chosen.append(part)
+            elif core_minutes(unchanged, self.results) < UNCHANGED_MINUTES:
+                unchanged.append(part)
+        return [part for part in (*chosen, *unchanged) if part not in passed]
+
     def _commits_since_release(self) -> set[str]:
         since = self._git("rev-list", "--ancestry-path", f"{self._release}..HEAD").split()
         return {commit[:12] for commit in (*since, self._git("rev-parse", self._release))}
 
     def objections(self) -> dict[str, list[str]]:
         """Return the names of the parts that keep this commit from being released, by reason."""
-        recent = self._commits_since_release()
+        demanded = self.demanded()
         found: dict[str, list[str]] = {}
         for part in (*self.fixed, *self.rotating):
             result = self.results[part.name]
@@ -125,7 +147,7 @@ class Gate:
                 reason = "have not run on this commit (make release-gate)"
             elif result.outcome == FAILED:
                 reason = "have failed (commit a fix)"
-            elif result.outcome != PASSED or result.commit not in recent:
+            elif part in demanded:
                 reason = "have not run since the last release (make rotation)"
             else:
                 continue
@@ -138,13 +160,15 @@ class Gate:
             name: text for name, text in os.environ.items() if not name.startswith(_VARIABLES) and name not in _OPTIONS
         }
         environment["NEON_LIB_DIR"] = str(self._repository / "build/lib")
+        on_debian = {"PATH": f"{self._repository}/.cache/debian-venv/bin:{environment['PATH']}"}  # servers have that Python
         waiting = list(parts)
         running: dict[int, tuple[Part, subprocess.Popen[bytes], float]] = {}
         try:
             while waiting or running:
                 while part := next_to_start(waiting, [part for part, _, _ in running.values()]):
                     waiting.remove(part)
-                    process = subprocess.Popen(part.argv, cwd=self._repository, env=environment, stdin=subprocess.DEVNULL)
+                    own = environment | (on_debian if part.runs_services else {})
+                    process = subprocess.Popen(part.argv, cwd=self._repository, env=own, stdin=subprocess.DEVNULL)
                     running[process.pid] = part, process, time.monotonic()
                 ended = _wait_for_one([process for _, process, _ in running.values()])
                 part, _, began = running.pop(ended.pid)
@@ -259,8 +283,7 @@ def main() -> int:
             if "--list" not in sys.argv:
                 require_programs()
                 _take(lock)
-            rotating = [part for part in PARTS.values() if part not in GATE]
-            return not carry_out(Gate(REPOSITORY, GATE, rotating, [*RELEASES.values()][-1]), sys.argv[1:])
+            return not carry_out(Gate(REPOSITORY, GATE, list(SHARDS.values()), LAST_RELEASE), sys.argv[1:])
         except Refusal as refusal:
             sys.exit(f"error: {refusal}")
         except KeyboardInterrupt:

@@ -10,7 +10,7 @@ import yaml
 from neon_services.pytest_plugin import plugin
 from tests import live_surface
 from tests.manual import commands_in
-from tests.releases import RELEASES, REPOSITORY, released_tree
+from tests.releases import LAST_RELEASE, REPOSITORY, released_tree
 
 SCRIPTS = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["scripts"]
 MODULES = {name: target.partition(":")[0] for name, target in SCRIPTS.items()} | {
@@ -127,7 +127,7 @@ def test_what_the_manual_shows_exists():
 
 
 def test_what_the_last_release_has_shown_exists():
-    assert missing_in_manual(released_tree(RELEASES[max(RELEASES)])) == WITHDRAWN
+    assert missing_in_manual(released_tree(LAST_RELEASE)) == WITHDRAWN
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.shards import MAKE_TEST, REPOSITORY, Part, gate, results
+from tests.shards import MAKE_TEST, REPOSITORY, Part, Shard, gate, results
 from tests.shards.gate import Gate, Refusal, next_to_start
 from tests.shards.results import Result
 
@@ -16,6 +16,7 @@ RESULTS = results.PATH.relative_to(REPOSITORY)
 class Clone:
     def __init__(self, path):
         self.path, self.fixed, self.rotating = path, [part("a"), part("b")], []
+        self.unchanged = []
         (path / RESULTS).parent.mkdir(parents=True)
         (path / RESULTS).touch()
         (path / "tools").mkdir()
@@ -45,7 +46,7 @@ class Clone:
         return succeeded, sorted(ran.read_text().split()) if ran.exists() else []
 
     def gate(self):
-        return Gate(self.path, self.fixed, self.rotating, self.release)
+        return Gate(self.path, self.fixed, [Shard("source", self.rotating), Shard("elsewhere", self.unchanged)], self.release)
 
     def record(self, **known):
         results.write(self.path / RESULTS, known)
@@ -156,6 +157,29 @@ def test_the_gate_refuses_a_rotating_part_that_has_failed_or_is_older_than_the_r
     assert sorted(clone.gate().objections().values()) == [["failed"], ["old", "unknown", "new"]]
     assert clone.run("--rotate", "--minutes=40") == (True, ["failed", "new", "old", "unknown"])
     assert clone.run() == (True, [])
+
+
+def test_a_release_needs_only_the_oldest_unchanged_parts_and_one_flaky_round(clone):
+    days = {"u1": 3, "u2": 1, "u3": 4, "u4": 2, "flaky-1": 2, "flaky-2": 1}
+    clone.unchanged, clone.rotating = [*map(part, [*days][:4])], [*map(part, [*days][4:])]
+    old = {name: Result("passed", clone.before_release, f"2020-01-0{day}T00:00:00", 3600) for name, day in days.items()}
+    commit = clone.change()
+    clone.record(**old)
+    assert [one.name for one in clone.gate().demanded()] == ["flaky-2", "u2", "u4", "u1"]
+    done = {name: Result("passed", commit, "2021-01-01T00:00:00", 3600) for name in ("flaky-1", "u1", "u2", "u3")}
+    clone.record(**old | done)
+    assert clone.run() == (True, ["a", "b"])
+    clone.record(**old | done | {"u4": Result("failed", clone.before_release)})
+    assert clone.run() == (False, ["a", "b"])
+
+
+def test_parts_that_start_services_get_debians_python(clone):
+    (programs := clone.path / ".cache/debian-venv/bin").mkdir(parents=True)
+    (programs / "pytest").symlink_to("/bin/true")
+    clone.commit()
+    is_debians = f'test "$(command -v pytest)" = {programs}/pytest'
+    clone.fixed = [part("a", f"{is_debians} # tests/integration"), part("b", f"! {is_debians}")]
+    assert clone.run() == (True, ["a", "b"])
 
 
 def test_the_rotation_takes_the_oldest_results_that_fit(clone):

@@ -11,7 +11,6 @@ import pytest
 
 from tests.shards import MAKE_TEST, PARTS, REPOSITORY, SHARDS, Part, Shard, choice, results
 from tests.shards import __main__ as command
-from tests.shards.subjects import SUBJECTS
 from tests.stories import __main__ as stories
 from tests.stories import deployed
 
@@ -19,7 +18,6 @@ TESTS = REPOSITORY / "tests"
 COMMANDS = "\n".join(part.command for part in PARTS.values())
 FILES = subprocess.check_output(["git", "ls-files"], cwd=REPOSITORY, text=True).splitlines()
 PATTERNS = {pattern for shard in SHARDS.values() for pattern in shard.paths.split()}
-TURNS = range(28)
 
 
 @pytest.fixture(autouse=True)
@@ -79,7 +77,7 @@ def test_every_source_file_calls_for_a_shard() -> None:
 
 
 def test_every_pattern_names_a_file() -> None:
-    assert [pattern for pattern in PATTERNS.union(*map(str.split, SUBJECTS.values())) if example_of(pattern) is None] == []
+    assert [pattern for pattern in PATTERNS if example_of(pattern) is None] == []
 
 
 @pytest.mark.parametrize(
@@ -96,24 +94,16 @@ def test_every_pattern_names_a_file() -> None:
 def test_a_change_brings_its_kind_of_test_however_much_else_changed(path: str, expected: str) -> None:
     assert path in FILES
     for paths in ([path], [path, *["neon_services/proxy/main.py", "README.md"] * 20], [path, *FILES[::25]]):
-        for turn in range(7):
-            parts = choice.for_ci(paths, turn)
-            assert any(re.fullmatch(expected, part.name) for part in parts)
-            assert sum(part.cost for part in parts) <= choice.CI_COST_MAX
+        parts = choice.for_ci(paths)
+        assert any(re.fullmatch(expected, part.name) for part in parts)
+        assert sum(part.cost for part in parts) <= choice.CI_COST_MAX
 
 
 def test_ci_runs_nothing_that_the_change_does_not_call_for() -> None:
-    assert choice.for_ci(["LICENSE"], 3) == []
-    for turn in TURNS:
-        chosen = choice.for_ci(["neon_native/proxy/relay.c"], turn)
-        assert set(chosen) <= {part for name in ("pages", "connections", "sanitizers") for part in SHARDS[name].parts}
-
-
-def test_ci_reaches_every_part_that_fits_beside_its_quick_part() -> None:
-    paths = set(map(example_of, PATTERNS))
-    reached = {part for path in paths for turn in TURNS for part in choice.for_ci([path], turn)}
-    fitting = {part for shard in SHARDS.values() for part in shard.parts if part.cost + shard.quick.cost <= choice.CI_COST_MAX}
-    assert {part.name for part in fitting - reached} == set()
+    assert choice.for_ci(["LICENSE"]) == []
+    chosen = choice.for_ci(["neon_native/proxy/relay.c"])
+    assert set(chosen) <= {part for name in ("pages", "connections", "sanitizers") for part in SHARDS[name].parts}
+    assert set(chosen) - {shard.quick for shard in SHARDS.values()}, "other parts fill the time that the quick ones leave"
 
 
 def test_a_change_of_any_one_file_runs_its_quick_parts_within_the_budget() -> None:
@@ -121,7 +111,7 @@ def test_a_change_of_any_one_file_runs_its_quick_parts_within_the_budget() -> No
     for path in {tuple(choice.called_for([path])): path for path in FILES}.values():
         parts = choice.for_change([path], REPOSITORY)
         assert {SHARDS[name].quick for name in choice.called_for([path])} <= set(parts)
-        if (cost := sum(part.cost for part in parts)) > choice.AFFECTED_COST_MAX:
+        if (cost := sum(part.cost for part in parts)) > 40:
             too_long[path] = cost
     assert too_long == {}
 
@@ -130,44 +120,15 @@ def test_a_large_change_loses_no_quick_part() -> None:
     assert {shard.quick for shard in SHARDS.values()} <= set(choice.for_change(list(map(example_of, PATTERNS)), REPOSITORY))
 
 
-@pytest.mark.parametrize(
-    ("path", "shard", "chosen"),
-    [
-        ("neon_services/ground/lsn.py", "pages", True),
-        ("neon_services/mirror/follower.py", "following", False),
-        ("tests/support/follow_support.py", "following", True),
-        ("tests/support/follow_support.py", "safekeepers", False),
-        ("tests/support/loop_disk.py", "connections", True),
-    ],
-)
-def test_python_files_call_for_the_shards_that_import_them(path: str, shard: str, chosen: bool) -> None:
-    assert (SHARDS[shard].quick in choice.for_change([path], REPOSITORY)) == chosen
-
-
 def test_a_changed_test_runs_unless_it_was_deleted() -> None:
     changed, deleted = "tests/integration/compute/test_slots.py", "tests/integration/compute/test_gone.py"
     commands = " ".join(part.command for part in choice.for_change([changed, deleted], REPOSITORY))
     assert changed in commands and deleted not in commands
 
 
-@pytest.mark.parametrize(
-    ("path", "part"),
-    [
-        ("playbooks/recover.yml", "story-recover"),
-        ("tests/stories/recover.py", "story-recover"),
-        ("tests/clients/test_guides.py", "published-clients"),
-        ("tests/pgvector/test_indexes.py", "pgvector"),
-        ("tests/partitions/faults.py", "partitions"),
-        ("tests/support/masking_schema.sql", "api"),
-        ("molecule/firewall/molecule.yml", "roles"),
-    ],
-)
-def test_a_file_calls_for_the_part_that_exercises_it(path: str, part: str) -> None:
-    assert choice.own_parts([path]) == [PARTS[part]]
-
-
-def test_quick_parts_do_not_keep_the_others_out_of_ci() -> None:
-    assert any(PARTS["history"] in choice.for_ci(["postgres_ext/neon/tcp_gate.c"], turn) for turn in TURNS)
+def test_each_split_folder_has_quick_tests_and_no_other_folder_has_any() -> None:
+    marked = {path.parent for path in TESTS.rglob("test_*.py") if re.search(r"(?m)^pytestmark = .*\.quick\b", path.read_text())}
+    assert marked == {REPOSITORY / folder for folder in re.findall(r"-m 'quick and not smoke' (\S+)", COMMANDS)}
 
 
 def test_no_part_deselects_a_file_that_it_names() -> None:
@@ -193,31 +154,30 @@ def test_a_copy_of_deployed_hosts_is_named_by_all_that_is_deployed(tmp_path: Pat
 
 
 def test_changes_are_read_from_the_history_and_the_working_tree(tmp_path: Path) -> None:
-    def git(*arguments: str, hour: int = 0) -> None:
-        when = f"2020-01-01T{hour:02}:00:00Z"
-        environment = {"PATH": os.environ["PATH"], "GIT_COMMITTER_DATE": when}
+    def git(*arguments: str) -> None:
         author = ["-c", "user.name=a", "-c", "user.email=a@b"]
-        subprocess.run(["git", *author, *arguments], cwd=tmp_path, env=environment, check=True)
+        subprocess.run(["git", *author, *arguments], cwd=tmp_path, env={"PATH": os.environ["PATH"]}, check=True)
+
+    def changed(base: str = "") -> list[str]:
+        return sorted(choice.changed_paths(tmp_path, base or choice.default_base(tmp_path)))
 
     git("init", "-q", "-b", "main")
-    for hour, name in ((1, "old"), (9, "recent é"), (11, "newest")):
+    for name in ("old", "recent é", "newest"):
         (tmp_path / name).write_text(name)
         git("add", name)
-        git("commit", "-qm", name, hour=hour)
-    assert choice.recent_paths(tmp_path) == ["newest", "recent é"]
-    assert choice.working_paths(tmp_path, None) == []
+        git("commit", "-qm", name)
+    assert changed() == []
     git("mv", "old", "moved")
     (tmp_path / "untracked").touch()
-    assert sorted(choice.working_paths(tmp_path, None)) == ["moved", "old", "untracked"]
+    assert changed() == ["moved", "old", "untracked"]
     git("branch", "upstream", "HEAD~")
     git("branch", "--set-upstream-to=upstream")
-    assert "newest" in choice.working_paths(tmp_path, None)
+    assert "newest" in changed()
     git("checkout", "-q", "--detach")
-    assert sorted(choice.working_paths(tmp_path, None)) == ["moved", "old", "untracked"]
-    assert "recent é" in choice.working_paths(tmp_path, "HEAD~2")
-    git("commit", "-qm", "a move", hour=20)
-    assert sorted(choice.recent_paths(tmp_path)) == ["moved", "old"]
-    assert sorted(choice.working_paths(tmp_path, None)) == ["moved", "old", "untracked"]
+    assert changed() == ["moved", "old", "untracked"]
+    assert "recent é" in changed("HEAD~2")
+    git("commit", "-qm", "a move")
+    assert changed() == ["moved", "old", "untracked"]
 
 
 def test_a_failing_command_fails_the_run_and_ends_only_its_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from neon_services.ground.lsn import format_lsn, parse_lsn
 from tests.support.api_support import OWNER, ApiProject, now
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.quick]
 
 SHARING = {"share_passwords_with_branches": True}
 

@@ -12,7 +12,7 @@ from tests.support.compute_fixture import running_stock
 from tests.support.owner_support import Project, Session, owner_fixture, project_fixture  # noqa: F401 - fixtures
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.quick]
 
 HOST_ROLES = ("pg_execute_server_program", "pg_read_server_files", "pg_write_server_files")
 PHYSICAL = "permission denied for physical replication"

@@ -14,7 +14,7 @@ from tests.integration.compute.support import make as make
 from tests.support.cluster import wait_until
 from tests.support.io_methods import each_io_method
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.quick]
 
 
 def cache(compute):

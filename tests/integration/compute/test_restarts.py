@@ -16,7 +16,7 @@ from tests.history.pages import fullbackup, members
 from tests.support.cluster import Cluster, Compute, make_directory, wait_until
 from tests.support.compute_fixture import Database
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.quick]
 
 SETTINGS = {"autovacuum": "off", "max_wal_size": "1GB"}
 

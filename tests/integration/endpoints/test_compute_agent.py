@@ -25,7 +25,7 @@ from tests.support.cluster import PASSWORD, Cluster, descendants, free_port, htt
 from tests.support.endpoint_support import Agent, query
 from tests.waiting import is_running
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.quick]
 
 
 @pytest.fixture(scope="module")

@@ -23,6 +23,8 @@ from neon_services.local import services
 from tests.support.cluster import wait_until
 from tests.support.control_plane_support import Project
 
+pytestmark = pytest.mark.quick
+
 HAS_POOLER = platform.freedesktop_os_release()["VERSION_CODENAME"] != "bookworm"
 _IS_POOLED = "select inet_client_addr() is null"  # PgBouncer comes by the Unix socket
 

@@ -10,7 +10,7 @@ from tests.support.api_support import OWNER
 from tests.support.backup_support import admin_shell
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long, pytest.mark.quick]
 
 NOTES = "select note from orders order by id"
 

@@ -13,7 +13,7 @@ from tests.support.backup_support import admin_shell
 from tests.support.follow_support import WRITABLE, assert_same, plain_dump, repeating
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long, pytest.mark.quick]
 
 ACTING = """
 create table accounts (id int primary key, version int default 0, amount int);

@@ -28,7 +28,7 @@ from tests.support.compute_fixture import running_stock
 from tests.support.control_plane_support import Project, restart
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster, pytest.mark.quick]
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ from lab.labs import RUN
 from lab.processes import CGROUPS
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.lab]
+pytestmark = [pytest.mark.long, pytest.mark.lab, pytest.mark.quick]
 ROOT = Path(__file__).resolve().parents[3]
 NAME = f"test-{os.getpid()}"
 DEADLINE_S = 60

@@ -93,7 +93,7 @@ def test_simulations(in_clone):
 
 
 def test_lists_for_developers(in_clone):
-    assert "the recent commits call for: " in in_clone.run(documented("make shards"))
+    assert "since the last release call for: " in in_clone.run(documented("make shards"))
     assert "the working tree calls for: " in in_clone.run(documented("make affected BASE=main LIST=yes", {"main": "HEAD"}))
 
 

@@ -13,7 +13,7 @@ from tests.support.safekeeper_support import Fleet, dead, new_ttid, read_stream,
 from tests.support.scripted_wal import START, proposer
 from tests.unit.safekeeper.walmaker import WalMaker
 
-pytestmark = [pytest.mark.long, pytest.mark.cluster]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.quick]
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ import pytest
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn
 from tests.support.cluster import Cluster, Safekeeper, http, temporary_cluster, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.quick]
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from neon_services.wal.framing import build_record
 from tests.support.walproposer_support import MemorySafekeeper, PlainPostgres, WalProposerProcess
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.quick]
 PG_MAJOR = max((int(p.name) for p in Path("/usr/lib/postgresql").glob("*") if (p / "bin" / "postgres").exists()), default=0)
 
 

@@ -13,6 +13,8 @@ from tests.support.kept_sessions import Keeping
 from tests.support.wire import FLUSH, SYNC, describe, parse, run
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.quick
+
 SLEEPERS = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"
 IN_A_WORKER = (
     "select set_config(name, 'on', false) from pg_settings where name in ('force_parallel_mode', 'debug_parallel_query');"

@@ -12,6 +12,8 @@ from tests.integration.sessions import checks
 from tests.support.wire import EXECUTE, FLUSH, SYNC, Wire, bind, parse, run
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.quick
+
 
 def _script(who):
     """Each transaction inserts its number twice."""

@@ -12,6 +12,8 @@ from tests.support.kept_sessions import Keeping
 from tests.support.wire import SYNC
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("event", ["suspend", "switch_over"])
 def test_planned_stops_change_no_answer(project, stock, event):
