@@ -109,6 +109,6 @@ class EngineCollector(Collector):
         wide += self._tenants.starting + sum(
             one.state != "Active" or len(one.damaged) for one in self._tenants.tenants.values()
         )
-        text = "Timelines with index version 16 or 17, which 0.3.0 refuses; also damaged ones, and tenants that are not loaded"
+        text = "Timelines with index version 16 or 17; also damaged ones, and tenants that are not loaded"
         yield GaugeMetricFamily("pageserver_wide_delta_timelines", text, wide)
         yield from (last, disk, remote, resident, stored, count, size, failing)

@@ -9,7 +9,7 @@ import time
 
 _RUN = {
     "commit": "--commits 5000",
-    "ceilings --release 0.5.0": "",
+    "ceilings": "",
     "ceilings": "",
     "ceilings --cores 16": "update scan read",
     "syncs": "",

@@ -12,7 +12,7 @@ argument_specs:
         default: true
       firewall_other_ports:
         description: >-
-          Leave other ports unchanged, or close all but SSH and ICMP. Defaults to open (closed in a 0.1.0 cluster without
+          Leave other ports unchanged, or close all but SSH and ICMP. Defaults to open (closed in a cluster without
           cluster_token_secret).
         type: str
         choices: [open, closed]
