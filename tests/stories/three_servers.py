@@ -11,14 +11,14 @@ import signal
 import subprocess
 import sys
 import tempfile
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.manual import documented
 from tests.stories.client import SESSIONS
 from tests.stories.cluster import LAB, REPOSITORY, Cluster, Failed, say
 from tests.stories.endpoint import primary
-from tests.stories.failover import fail_over
+from tests.stories.failover import fail_over, problems
 from tests.stories.layouts import MORE_PACKAGES, SERVERS
 from tests.stories.steps import Steps
 from tests.support.terminal import converse
@@ -131,6 +131,32 @@ def lose_the_primary(deployment):
     fail_over(cluster)
 
 
+def reboot_all_at_once(deployment):
+    """The primary's server is the last to begin, when the other safekeepers could have gone."""
+    cluster, _ = deployment
+    cluster.ask("CREATE UNLOGGED TABLE scratch AS SELECT 7 AS number")
+    last = primary(cluster)
+
+    def ask_host(server, command):
+        with suppress(subprocess.CalledProcessError):  # it is off
+            return cluster.lab("exec", server, "--", "sh", "-c", f"{command} || true").strip()
+
+    def boot(server):
+        return ask_host(server, "systemctl show --property=UserspaceTimestampMonotonic")
+
+    boots, others = {server: boot(server) for server in SERVERS}, [server for server in SERVERS if server != last]
+    for server in others:
+        ask_host(server, "systemctl reboot")
+    for server in others:
+        wait_until(lambda one=server: ask_host(one, "systemctl is-active safekeeper") != "active", f"the stop of {server}", 60)
+    ask_host(last, "systemctl reboot")
+    wait_until(lambda: all(boot(server) not in (None, "", boots[server]) for server in SERVERS), "the reboots", 300, interval=2)
+    for server in SERVERS:
+        wait_until(lambda one=server: not problems(cluster, one), "a healthy status", 300, interval=2)
+    if cluster.ask("SELECT number FROM scratch") != [[7]]:
+        raise Failed("the reboot has emptied an unlogged table")
+
+
 def share_the_inventory():
     with deployed("two-operators", lambda _: {"for production": "no"}) as (cluster, first, second):
         cluster.ask("CREATE TABLE kept AS SELECT 42 AS number")
@@ -141,7 +167,9 @@ def share_the_inventory():
 
 
 PARTS = {
-    "three-servers": Steps(in_production, {"power": lose_each_server, "failover": lose_the_primary}),
+    "three-servers": Steps(
+        in_production, {"power": lose_each_server, "failover": lose_the_primary, "shutdown": reboot_all_at_once}
+    ),
     "two-operators": share_the_inventory,
 }
 
