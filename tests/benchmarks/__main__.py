@@ -10,7 +10,6 @@ import time
 _RUN = {
     "commit": "--commits 5000",
     "ceilings": "",
-    "ceilings": "",
     "ceilings --cores 16": "update scan read",
     "syncs": "",
     "merge": "",

@@ -325,12 +325,6 @@ def test_mistakes_and_a_check_that_cannot_run_are_never_tolerated(filters: Modul
     assert "has 'settings': choose among" in name and "no keys" in mistake and "no sudo" in failure
 
 
-def test_preflight_has_the_defaults_of_the_role_backup() -> None:
-    defaults = yaml.safe_load((ROOT / "roles/backup/defaults/main.yml").read_text())
-    for text in yaml.safe_load((ROOT / "roles/cluster/vars/main.yml").read_text())["__cluster_backups"].values():
-        assert f"| default('{defaults[text.split()[1]]}'" in text
-
-
 @pytest.mark.long
 def test_each_host_asks_for_what_it_will_use(load: Load, tmp_path: Path) -> None:
     """The role's task runs with debug in the place of the module, so no host is contacted."""

@@ -65,10 +65,10 @@ def test_every_default_is_declared_and_so_known(names):
 
 
 def test_deprecated_names_get_a_note(names, inventory):
-    assert names.deprecated(inventory.groups, inventory.hostvars, ["all", "firewall"]) == []
+    assert names.deprecated(inventory.groups, inventory.hostvars) == []
     inventory.hostvars["compute1"]["compute_mode"] = "Primary"
-    notes = names.deprecated(inventory.groups, inventory.hostvars, ["neon_services"])
-    assert [note.partition(" is deprecated")[0] for note in notes] == ["the variable compute_mode", "the tag neon_services"]
+    notes = names.deprecated(inventory.groups, inventory.hostvars)
+    assert [note.partition(" is deprecated")[0] for note in notes] == ["the variable compute_mode"]
 
 
 def test_quoted_values_mean_the_same(load, problems, inventory):

@@ -7,6 +7,7 @@ import pytest
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.protocols import pagestream as ps
 from neon_services.protocols.pagestream import Request
+from tests.support.client_messages import encode_request
 
 BODIES = {
     ps.EXISTS: (1663, 5, 16384, 0),
@@ -32,7 +33,7 @@ def example(tag: int) -> Request:
 @pytest.mark.parametrize("tag", BODIES)
 def test_requests_are_read_back_and_every_prefix_is_refused(tag: int, version: int) -> None:
     request = example(tag)
-    encoded = ps.encode_request(request, version)
+    encoded = encode_request(request, version)
     assert ps.parse_request(encoded, version) == request
     assert ps.parse_request(memoryview(encoded), version) == request
     for length in range(len(encoded)):
@@ -44,9 +45,9 @@ def test_requests_are_read_back_and_every_prefix_is_refused(tag: int, version: i
 
 def test_sizes_and_bytes_of_getpage() -> None:
     request = Request(ps.GET_PAGE, 0x11, 0x22, (1663, 5, 1259, 0, 7), reqid=0x33)
-    third = ps.encode_request(request, ps.V3)
+    third = encode_request(request, ps.V3)
     assert third == struct.pack("!BQQQIIIBI", 2, 0x33, 0x11, 0x22, 1663, 5, 1259, 0, 7)
-    assert len(third) == 42 and len(ps.encode_request(request, ps.V2)) == 34
+    assert len(third) == 42 and len(encode_request(request, ps.V2)) == 34
     answer = ps.response_prefix(request, ps.V3) + bytes(8192)
     assert len(answer) == 8234
     assert answer[:42] == b"\x66" + third[1:]  # the request is echoed behind the tag

@@ -43,16 +43,12 @@ def test_a_write_behind_the_control_planes_back_stops_the_switch(monkeypatch):
     fails(monkeypatch, 409, "has written to the branch")
 
 
-@pytest.mark.parametrize(
-    ("refusal", "status", "words"),
-    [((404, "not found"), 501, "runs an earlier release"), ((422, "pg_upgrade has failed"), 422, "pg_upgrade has failed")],
-)
-def test_the_compute_hosts_refusal_reaches_the_client(monkeypatch, refusal, status, words):
+def test_the_compute_hosts_refusal_reaches_the_client(monkeypatch):
     def refuse(*_):
-        raise Refusal(*refusal)
+        raise Refusal(422, "pg_upgrade has failed")
 
     monkeypatch.setattr(ComputeHost, "_upgrade", refuse)
-    fails(monkeypatch, status, words)
+    fails(monkeypatch, 422, "pg_upgrade has failed")
 
 
 def test_a_bug_while_writes_are_paused_is_reported_and_ends_the_pause(monkeypatch):

@@ -55,8 +55,14 @@ async def test_a_witness_that_fails_is_reported_and_does_not_count(answer, reaso
     assert not list(broken_links(seen, "b"))
 
 
-@pytest.mark.parametrize("answer", [GOOD, (404, '{"msg": "404: Not Found"}')], ids=["repaired", "an earlier release"])
-async def test_other_witnesses_count(answer):
-    seen = await after((500, ""), answer)
+async def test_a_safekeeper_without_the_route_counts():
+    """Upstream Neon's safekeeper lacks it. An agent that lacks it is not ours."""
+    seen = await after((500, ""), (404, '{"msg": "404: Not Found"}'))
+    assert seen.has_quorum([1])
+    assert [problem.message.split()[0] for problem in failing_witnesses(seen)] == ["compute"]
+
+
+async def test_a_repaired_witness_counts():
+    seen = await after((500, ""), GOOD)
     assert seen.has_quorum([1])
     assert not list(failing_witnesses(seen))
