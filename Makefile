@@ -16,7 +16,7 @@ OTHER_MAJOR_TESTS := $(addprefix tests/integration/,api/test_owner.py api/test_o
 # With a major from conda-forge, also the tests of where the library reaches into the server.
 MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/,endpoints/test_compute_writeback.py pageserver/test_redo_inline.py \
   $(addprefix compute/test_,neon_library.py library_guard.py compute_read_ahead.py lag.py slots.py))
-# tests/majors.py has no PostGIS for 16.
+# tests/harness/majors.py has no PostGIS for 16.
 NO_POSTGIS := -k "not (postgis or does_not_execute_the_search_path or from_the_owners_text)"
 # The other plugins are older than the checks of style and types.
 TYPED_PLUGINS := $(addprefix action_plugins/neon_,admin.py lock.py question.py secrets.py) $(addprefix filter_plugins/neon_,acme.py init.py names.py postgres.py projects.py) \
@@ -126,47 +126,47 @@ test-debian-python: lab-check packages ext debian-venv ## The unit tests and the
 	@tools/part --run $(ON_DEBIAN_PYTHON) check-unit test-processes
 
 test-other-major: lab-check packages venv ## Owner, API, restart and differential tests on the other Debian release's Postgres (17 on Debian 12)
-	@tools/part "other major: real processes" python -m tests.suites.other_release pytest -q $(PARALLEL) -m "not long" $(OTHER_MAJOR_TESTS)
+	@tools/part "other major: real processes" python -m tests.oracles.suites.other_release pytest -q $(PARALLEL) -m "not long" $(OTHER_MAJOR_TESTS)
 	@tools/part "other major: differential" $(MAKE) --no-print-directory differential OTHER_RELEASE=yes SEED=$(or $(NEON_SEED),3) STEPS=60 SHRINK=0
 
 test-major: lab-check venv ## Owner, API, restart and library tests on any Postgres major: MAJOR=18 (needs micromamba)
-	python -m tests.majors $(MAJOR) pytest -q $(PARALLEL) -m "not long" $(MAJOR_TESTS) $(if $(filter 16,$(MAJOR)),$(NO_POSTGIS))
+	python -m tests.harness.majors $(MAJOR) pytest -q $(PARALLEL) -m "not long" $(MAJOR_TESTS) $(if $(filter 16,$(MAJOR)),$(NO_POSTGIS))
 
 # Without shrinking, which takes longer than CI may.
 test-differential:
 	@tools/part "differential" $(MAKE) --no-print-directory differential SEED=$(NEON_SEED) SHRINK=0
 
 shard: lab-check packages venv ext ## Shards of the remaining tests, or parts of them: SHARD="name ...", or what CI runs for this commit
-	@tools/part --run python -m tests.shards $(SHARD) $(if $(BESIDE),--beside "$(BESIDE)")
+	@tools/part --run python -m tests.harness.shards $(SHARD) $(if $(BESIDE),--beside "$(BESIDE)")
 
 shards: venv ## List the shards, and what CI runs for this commit
-	@python -m tests.shards --list
+	@python -m tests.harness.shards --list
 
 affected: $(UNLESS_LISTING) ## List and run the quick parts that the working tree's changes call for (BASE=commit, LIST=yes)
-	@$(if $(ONLY_LIST),,tools/part --run) python -m tests.shards --affected $(if $(BASE),--base "$(BASE)") $(if $(ONLY_LIST),--list)
+	@$(if $(ONLY_LIST),,tools/part --run) python -m tests.harness.shards --affected $(if $(BASE),--base "$(BASE)") $(if $(ONLY_LIST),--list)
 
 flaky: lab-check packages venv ext ## Look for tests that depend on luck: 5 shuffled rounds on busy cores (or one ROUND), and 50 REPEATS of tests with threads or deadlines
-	@tools/part --run python -m tests.flaky $(if $(ROUND),--round $(ROUND)) $(if $(REPEATS),--repeats $(REPEATS))
+	@tools/part --run python -m tests.harness.flaky $(if $(ROUND),--round $(ROUND)) $(if $(REPEATS),--repeats $(REPEATS))
 
 release-gate: $(UNLESS_LISTING) $(if $(ONLY_LIST),,debian-venv) ## What a release must pass on one clean commit; it resumes (PARTS="name ..." runs only these, LIST=yes nothing)
-	@python -m tests.shards.gate $(PARTS) $(if $(ONLY_LIST),--list)
+	@python -m tests.harness.shards.gate $(PARTS) $(if $(ONLY_LIST),--list)
 
 rotation: $(UNLESS_LISTING) $(if $(ONLY_LIST),,debian-venv) ## The parts outside the gate, first those that a release needs (MINUTES=300 of one core, LIST=yes)
-	@python -m tests.shards.gate --rotate $(PARTS) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY_LIST),--list)
+	@python -m tests.harness.shards.gate --rotate $(PARTS) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY_LIST),--list)
 
 test-all: test packages ## Everything: make test and every shard, without recording results (hours)
-	@tools/part --run python -m tests.shards --all
+	@tools/part --run python -m tests.harness.shards --all
 
 suites: lab-check packages venv ext ## Postgres's own regression and isolation tests on a compute: none may fail that stock Postgres passes
-	@tools/part --run python -m tests.shards suites suites-evicting suites-15
+	@tools/part --run python -m tests.harness.shards suites suites-evicting suites-15
 
 history: lab-check packages venv ext ## At 50 LSNs of two loads every page must be as a stock Postgres recovers it, for Postgres 15 and 17
-	@tools/part "history against a stock Postgres, here" python -m tests.history
-	@tools/part "history against a stock Postgres, other major" python -m tests.history --other-release
+	@tools/part "history against a stock Postgres, here" python -m tests.oracles.history
+	@tools/part "history against a stock Postgres, other major" python -m tests.oracles.history --other-release
 
 .PHONY: differential
 differential: venv ext ## The same SQL on an endpoint and on stock Postgres (SEED= STEPS= SECONDS= SCRIPT= NEON_RELEASE=bookworm, see docs/internals/differential.md)
-	@python -m $(if $(OTHER_RELEASE),tests.suites.other_release) tests.differential $(SCRIPT) \
+	@python -m $(if $(OTHER_RELEASE),tests.oracles.suites.other_release) tests.oracles.differential $(SCRIPT) \
 	  $(if $(SEED),--seed $(SEED)) $(if $(STEPS),--steps $(STEPS)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SHRINK),--shrink $(SHRINK))
 
 stories: lab-check packages venv ext ## Long stories of operators on hosts of the lab, under load (STORIES="recover upgrade", see docs/internals/testing.md)

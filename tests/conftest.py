@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests import seeds
+from tests.harness import seeds
 
 _KEPT_SEEDS = seeds.kept()
 _OWN_BASETEMP = pytest.StashKey[str]()

@@ -1,4 +1,4 @@
-"""The supported extensions, and what each needs. tests/extensions and the manual's table are made from this list.
+"""The supported extensions, and what each needs. tests/oracles/extensions and the manual's table are made from this list.
 
 Ansible loads this file by its path, so it imports only the standard library.
 """

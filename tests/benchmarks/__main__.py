@@ -47,7 +47,7 @@ def main(names: list[str]) -> int:
         if not names or entry.split()[0] in names:
             command = f"tests.benchmarks.bench_{entry} {options}".split()
             if entry == "pooler":  # Debian 12's PgBouncer is too old
-                command.insert(0, "tests.suites.other_release")
+                command.insert(0, "tests.oracles.suites.other_release")
             print(time.strftime("-- %T python -m"), *command, flush=True)
             if subprocess.run([sys.executable, "-m", *command], check=False).returncode:
                 failed.append(entry)

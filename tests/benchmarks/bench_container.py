@@ -6,8 +6,8 @@ import time
 from pathlib import Path
 
 from neon_services.local.processes import descendants
+from tests.harness.waiting import wait_until
 from tests.support.local_support import execute
-from tests.waiting import wait_until
 
 URL = "postgresql://postgres:secret@127.0.0.1:5432/postgres"
 RUNS, IDLE_S = 3, 30

@@ -28,8 +28,8 @@ from simulation.control_plane.process import add_api_key
 from tests.benchmarks.pageserver_work import processor_s
 from tests.benchmarks.slow_bucket import LATENCY_S
 from tests.benchmarks.table import row
-from tests.ports import free_port
-from tests.s3_store import ENVIRONMENT, slow_bucket
+from tests.harness.ports import free_port
+from tests.harness.s3_store import ENVIRONMENT, slow_bucket
 
 _KEY, _AWAKE, _PER_HOST, _CLIENTS, _LOAD_S, _IDLE_S = "napi_benchmark", 200, 2500, 200, 10, 20
 _LISTS = {"location_config": "tenant_shards", "tenant/timeline": "timelines", "usage": "tenants", "endpoint": "endpoints"}

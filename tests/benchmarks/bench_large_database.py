@@ -21,7 +21,7 @@ from tests.benchmarks.bench_sustained_ingest import SETTINGS
 from tests.benchmarks.pageserver_work import checkpoint, cold_compute, pageserver_cpu_s, processor_s, wait_for_ingest
 from tests.benchmarks.slow_bucket import services_on_slow_bucket
 from tests.benchmarks.table import row
-from tests.s3_store import ENVIRONMENT
+from tests.harness.s3_store import ENVIRONMENT
 from tests.support.cluster import temporary_cluster, wait_until
 from tests.support.stock_server import StockServer
 

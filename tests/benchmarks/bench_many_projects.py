@@ -20,7 +20,7 @@ from neon_services.safekeeper.manager import LIVELY_S
 from tests.benchmarks.pageserver_work import processor_s
 from tests.benchmarks.slow_bucket import services_on_slow_bucket
 from tests.benchmarks.table import row
-from tests.s3_store import ENVIRONMENT
+from tests.harness.s3_store import ENVIRONMENT
 from tests.support.cluster import descendants, wait_until
 from tests.support.control_plane_support import Project, Whole, running_whole
 from tests.support.failover_support import metric

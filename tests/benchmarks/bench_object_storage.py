@@ -24,7 +24,7 @@ from neon_services.pageserver.maintenance.repair import scrub_timeline
 from neon_services.safekeeper.offload.partial_backup import collect_garbage, send_partial
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from neon_services.storage_scrubber.probe import probe
-from tests.s3_store import ENVIRONMENT, Store, running_store, slow_bucket
+from tests.harness.s3_store import ENVIRONMENT, Store, running_store, slow_bucket
 from tests.support.control_plane_support import Project, running_whole
 from tests.support.mirror_support import Mirrored
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard

@@ -1,7 +1,7 @@
 """pgbench with thousands of clients on the pooled name of a one-unit endpoint, against a few direct ones.
 
 Run as root, with PgBouncer 1.24 or later: ``python -m tests.benchmarks.bench_pooler [--clients 5000]``; on Debian 12 through
-``python -m tests.suites.other_release``.
+``python -m tests.oracles.suites.other_release``.
 
 All clients come from one address, so the proxy's limits for an address are raised. Those for an endpoint are the defaults.
 """

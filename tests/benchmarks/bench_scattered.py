@@ -20,7 +20,7 @@ from tests.benchmarks.pageserver_work import checkpoint, cold_compute, pageserve
 from tests.benchmarks.relay import delayed
 from tests.benchmarks.table import row
 from tests.clients.__main__ import CONDA, main
-from tests.ports import free_port
+from tests.harness.ports import free_port
 from tests.stores import servers
 from tests.support.cluster import temporary_cluster, wait_until
 

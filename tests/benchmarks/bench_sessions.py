@@ -16,9 +16,9 @@ from pathlib import Path
 from tests.benchmarks import pgbench
 from tests.benchmarks.bench_pooler import peak_mb
 from tests.benchmarks.table import row
+from tests.harness.waiting import wait_until
 from tests.support.failover_support import running_redundant
 from tests.support.kept_sessions import Keeping
-from tests.waiting import wait_until
 
 _WINDOW_S = 5
 

@@ -17,9 +17,9 @@ import time
 import psycopg
 
 from tests.benchmarks.table import row
+from tests.harness.waiting import wait_until
 from tests.support.control_plane_support import Project, running_whole
 from tests.support.mirror_support import Mirrored
-from tests.waiting import wait_until
 
 _COMMITS_PER_S = 50
 _LOAD_S = (6, 11)  # the kill comes at any phase of the uploads

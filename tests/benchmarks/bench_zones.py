@@ -20,9 +20,9 @@ from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn
 from neon_services.local.processes import give_to_services
 from tests.benchmarks.relay import delayed
 from tests.benchmarks.table import row
+from tests.harness.waiting import until
 from tests.support.walproposer_support import PlainPostgres
 from tests.support.walproposer_world import World
-from tests.waiting import until
 
 CLIENTS = (1, 8, 64)
 NO_PIPELINING = {"pipeline_after_ms": 3_600_000}

@@ -9,7 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 from neon_services.local import services
-from tests.s3_store import ENVIRONMENT, running_store
+from tests.harness.s3_store import ENVIRONMENT, running_store
 
 LATENCY_S = 0.05
 

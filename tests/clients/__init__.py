@@ -1,6 +1,6 @@
 """Published clients against our services, in a network namespace with only loopback: ``python -m tests.clients --help``."""
 
-from tests.manual import REPOSITORY
+from tests.harness.manual import REPOSITORY
 
 INSTALLED = REPOSITORY / "build/clients"
 

@@ -4,7 +4,7 @@ import pytest
 
 from neon_services.local.control_plane import ZONE
 from tests.clients import install_neonctl
-from tests.manual.shell import Shell
+from tests.harness.manual.shell import Shell
 from tests.support.api_support import ApiProject
 from tests.support.control_plane_support import LikeLocal, running_whole
 

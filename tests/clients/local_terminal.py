@@ -4,7 +4,7 @@ import re
 
 from neon_services.local.processes import SCRIPTS
 from tests.clients import install_neonctl
-from tests.manual.shell import Shell
+from tests.harness.manual.shell import Shell
 
 
 def start_with_terminal(local, tmp_path):

@@ -5,8 +5,8 @@ import json
 import psycopg
 import pytest
 
-from tests.manual import documented
-from tests.waiting import wait_until
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

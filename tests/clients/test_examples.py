@@ -3,10 +3,10 @@
 import pytest
 
 from tests.clients.local_terminal import start_with_terminal
-from tests.manual.transcript import transcript
+from tests.harness.manual.transcript import transcript
+from tests.harness.waiting import wait_until
 from tests.support.follow_support import Sources
 from tests.support.local_support import local as local
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from tests.clients import INSTALLED
-from tests.manual import documented, example_files
+from tests.harness.manual import documented, example_files
 from tests.support.masking_support import copy, rule
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

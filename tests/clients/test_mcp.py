@@ -11,7 +11,7 @@ import subprocess
 import pytest
 
 from tests.clients import INSTALLED
-from tests.manual import REPOSITORY, documented
+from tests.harness.manual import REPOSITORY, documented
 from tests.support.masking_support import copy
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

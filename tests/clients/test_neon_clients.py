@@ -20,11 +20,11 @@ from schemathesis.specs.openapi.checks import response_schema_conformance
 from neon_services.control_plane.server import public_application
 from neon_services.local.processes import SCRIPTS
 from tests.clients import INSTALLED, install_neonctl
-from tests.manual import documented
-from tests.manual.shell import Shell
+from tests.harness.manual import documented
+from tests.harness.manual.shell import Shell
+from tests.harness.waiting import wait_until
 from tests.support.control_plane_support import Project, Whole, running_whole
 from tests.support.follow_support import PASSWORD, Sources
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.quick]
 

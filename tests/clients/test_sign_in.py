@@ -14,11 +14,11 @@ from neon_services.local.control_plane import ZONE
 from neon_services.local.processes import write_private
 from neon_services.local.services import wait_ready
 from tests.clients import INSTALLED
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.support.cluster import free_port
 from tests.support.console_support import new_tab, running_browser
 from tests.support.local_support import local as local
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.clients.local_terminal import start_with_terminal
-from tests.manual.transcript import transcript
+from tests.harness.manual.transcript import transcript
 from tests.support.local_support import local as local
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

@@ -3,9 +3,9 @@
 import pytest
 from playwright.sync_api import expect
 
+from tests.harness.waiting import wait_until
 from tests.support.console_support import LOCAL_TIME, Project
 from tests.support.local_support import execute
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long]
 

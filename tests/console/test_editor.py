@@ -6,8 +6,8 @@ import re
 import pytest
 from playwright.sync_api import expect
 
+from tests.harness.waiting import wait_until
 from tests.support.console_support import Project
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long]
 

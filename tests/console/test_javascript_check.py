@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from tests.manual import REPOSITORY
+from tests.harness.manual import REPOSITORY
 
 pytestmark = pytest.mark.long
 

@@ -11,7 +11,7 @@ import zlib
 
 from tests.clients import __main__ as clients
 from tests.container import EARLIER_IMAGES
-from tests.manual import REPOSITORY, documented
+from tests.harness.manual import REPOSITORY, documented
 from tests.releases import released_tree
 
 _STORE = REPOSITORY / ".cache/containers"

@@ -12,11 +12,11 @@ import yaml
 
 from tests.clients import INSTALLED, install_neonctl
 from tests.container import EARLIER_IMAGES
-from tests.manual import REPOSITORY, documented, example_files
-from tests.manual.shell import Shell
-from tests.manual.transcript import transcript
+from tests.harness.manual import REPOSITORY, documented, example_files
+from tests.harness.manual.shell import Shell
+from tests.harness.manual.transcript import transcript
+from tests.harness.waiting import wait_until
 from tests.support.local_support import execute
-from tests.waiting import wait_until
 
 PAGE = "start/container.md"
 KEY = "my-key-for-development"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import seeds
+from tests.harness import seeds
 
 
 @pytest.mark.long

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import seeds
 from tests.fuzz.conftest import REPOSITORY
+from tests.harness import seeds
 
 
 @pytest.mark.long

@@ -8,11 +8,11 @@ import psycopg
 import pytest
 
 from neon_services.local.services import http
+from tests.harness.waiting import wait_until
 from tests.support.api_support import ApiProject
 from tests.support.cluster import free_port
 from tests.support.control_plane_support import running_whole
 from tests.support.dashboards import blank_panels
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from tests import profile
+from tests.harness import profile
 from tests.support.failover_support import Served, running_redundant
 from tests.support.upgrade_support import Upgradable
 

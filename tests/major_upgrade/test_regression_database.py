@@ -11,13 +11,13 @@ from neon_services.ground.lsn import parse_lsn
 from neon_services.local.processes import AS_USER, descendants, kill, make_directory
 from neon_services.local.services import POSTGRES, SUPERUSER
 from neon_services.pageserver.tenants.bootstrap import run_initdb
-from tests.ports import free_port
-from tests.suites.servers import Server
-from tests.suites.sources import fetch_tests
+from tests.harness.ports import free_port
+from tests.harness.waiting import is_running, wait_until
+from tests.oracles.suites.servers import Server
+from tests.oracles.suites.sources import fetch_tests
 from tests.support.control_plane_support import running_whole
 from tests.support.exported import unpack
 from tests.support.upgrade_support import Upgradable, run_client, server_of, succeed
-from tests.waiting import is_running, wait_until
 
 pytestmark = pytest.mark.long
 

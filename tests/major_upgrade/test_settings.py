@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from neon_services.local.services import POSTGRES
-from tests.majors import STORE
+from tests.harness.majors import STORE
 from tests.support.control_plane_support import Whole, running_whole
 from tests.support.upgrade_support import Upgradable, UpgradeFailed, run_client
 

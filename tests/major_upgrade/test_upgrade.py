@@ -15,12 +15,12 @@ from neon_services.control_plane.state.log import ControlLog
 from neon_services.ground.auth import Scope
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local.services import http
-from tests.manual.shell import Shell
-from tests.manual.transcript import transcript
+from tests.harness.manual.shell import Shell
+from tests.harness.manual.transcript import transcript
+from tests.harness.waiting import wait_until
 from tests.support.control_plane_support import running_whole
 from tests.support.histories import Clients
 from tests.support.upgrade_support import Upgradable, UpgradeFailed
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.quick]
 

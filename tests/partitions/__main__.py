@@ -11,12 +11,12 @@ import sys
 import time
 from pathlib import Path
 
-from tests import seeds
+from tests.harness import seeds
+from tests.harness.waiting import wait_until
 from tests.health.world import slowness
 from tests.partitions.clients import ADDRESS, Database
 from tests.partitions.cluster import Cluster
 from tests.partitions.faults import FAULTS
-from tests.waiting import wait_until
 
 _LOGS = Path(__file__).resolve().parents[2] / "build/partitions"
 _STEADY_S = 3  # a longer wait for a commit is a pause

@@ -28,7 +28,7 @@ from neon_services.local import services
 from neon_services.local.control_plane import ControlPlane
 from neon_services.local.processes import REPOSITORY, Process, give_to_services, make_directory
 from neon_services.local.tokens import Tokens
-from tests.s3_store import ENVIRONMENT, Store
+from tests.harness.s3_store import ENVIRONMENT, Store
 from tests.support.failover_support import Machine
 from tests.support.loop_disk import loop_disk
 

@@ -1,4 +1,4 @@
-"""What is new in Postgres 18 takes an owner neither to the host nor to a superuser. Run with ``python -m tests.majors 18``."""
+"""What is new in Postgres 18 takes an owner neither to the host nor to a superuser."""
 
 import psycopg
 import pytest

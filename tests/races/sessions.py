@@ -5,8 +5,8 @@ import random
 import sys
 
 from neon_services.proxy.tcp.native_relay import Copying
+from tests.harness.waiting import eventually
 from tests.unit.proxy.tcp.sessions import Session
-from tests.waiting import eventually
 
 
 async def converse(copying, choose, sessions):

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from neon_services.ground import cores
-from tests import profile, seeds
+from tests.harness import profile, seeds
 
 pytestmark = pytest.mark.long
 REPOSITORY = Path(__file__).parents[2]

@@ -204,7 +204,7 @@ def run_planted(name: str, seed: int, log: Callable[[str], None] | None = None) 
     elif planted.profile == "page_store":
         with kinds.planted():
             world = PageStoreWorld(seed, draw=draw, log=log)
-            world.cores = FEW_CORES  # see tests/profile.py
+            world.cores = FEW_CORES  # see tests/harness/profile.py
             world.run()
     else:
         with kinds.planted():

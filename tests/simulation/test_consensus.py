@@ -15,7 +15,7 @@ from simulation.checker import InvariantViolation
 from simulation.consensus.profile import Profile
 from simulation.consensus.stats import Stats
 from simulation.consensus.world import Kinds, World
-from tests import seeds
+from tests.harness import seeds
 
 FIRST = int(os.environ.get("NEON_SIM_FIRST", seeds.requested() or 0))
 SEEDS = int(os.environ.get("NEON_SIM_SEEDS", "1000"))

@@ -14,7 +14,7 @@ from neon_services.proxy.election import Election
 from simulation.checker import InvariantViolation
 from simulation.failover.scenarios import ENUMERATED, KINDS, Scenario, isolated
 from simulation.failover.world import World
-from tests import seeds
+from tests.harness import seeds
 
 FIRST = ENUMERATED + (seeds.requested() or 0)
 ONE_WAY, ISOLATED = 0b1, 0b10111  # seeds: host1 cannot send to host2; host1 has only the bucket

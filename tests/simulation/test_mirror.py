@@ -4,7 +4,7 @@ import pytest
 
 from simulation.campaign import run_campaign
 from simulation.mirror.world import MIRROR
-from tests import seeds
+from tests.harness import seeds
 
 
 @pytest.mark.long

@@ -1,10 +1,10 @@
-"""One schedule of each world: the tests under which tests/kept_seeds.toml lists the schedules that have failed in long runs."""
+"""One schedule of each world: the tests under which kept_seeds.toml lists the schedules that have failed in long runs."""
 
 from simulation.campaign import CONSENSUS, Subject, run_campaign
 from simulation.control_plane.campaign import CONTROL_PLANE
 from simulation.failover.world import FAILOVER
 from simulation.page_store.campaign import PAGE_STORE
-from tests import seeds
+from tests.harness import seeds
 
 
 def check_schedule(subject: Subject) -> None:

@@ -14,7 +14,7 @@ from simulation.control_plane.campaign import CONTROL_PLANE
 from simulation.control_plane.profile import Profile
 from simulation.control_plane.world import World
 from simulation.page_store.campaign import PAGE_STORE
-from tests import seeds
+from tests.harness import seeds
 
 FIRST = int(os.environ.get("NEON_SIM_FIRST", seeds.requested() or 0))
 SEEDS = int(os.environ.get("NEON_SIM_SEEDS", "1000"))

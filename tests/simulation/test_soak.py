@@ -3,7 +3,7 @@
 import pytest
 
 from simulation.soak.world import Soak
-from tests import seeds
+from tests.harness import seeds
 
 pytestmark = pytest.mark.long
 

@@ -5,8 +5,8 @@ import subprocess
 import uuid
 
 from tests.clients import INSTALLED
-from tests.ports import free_port
-from tests.s3_store import ENVIRONMENT
+from tests.harness.ports import free_port
+from tests.harness.s3_store import ENVIRONMENT
 
 KEY = "only-for-tests"
 CREDENTIALS = ENVIRONMENT | {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": KEY}

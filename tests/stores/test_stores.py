@@ -17,11 +17,11 @@ from neon_services.ground.remote_storage import S3Storage
 from neon_services.local import services
 from neon_services.local.processes import REPOSITORY
 from neon_services.storage_scrubber.probe import probe
-from tests.ports import free_port
+from tests.harness.ports import free_port
+from tests.harness.waiting import wait_until
 from tests.stores import servers
 from tests.support.control_plane_support import Project, running_whole
 from tests.support.mirror_support import Mirrored, mirrored, start_mirror
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.stories.alerts import HURRY, Night
 from tests.stories.cluster import LAB, Cluster, Failed, say
 from tests.stories.layouts import two_proxies
 from tests.support.pebble import TOKEN, Pebble
-from tests.waiting import wait_until
 
 NAME = "acme"
 #: The first control plane orders, and is lost later. The last host has neither a control plane nor a proxy.

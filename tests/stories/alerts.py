@@ -9,13 +9,13 @@ import re
 import time
 from collections.abc import Callable, Iterator
 
-from tests.credentials import Authority
+from tests.harness.credentials import Authority
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import REPOSITORY, Cluster, Failed, Log, say
 from tests.stories.endpoint import pooled, primary
 from tests.stories.layouts import MORE_PACKAGES, SERVERS, TWO_PROXIES
 from tests.stories.steps import Steps
 from tests.support.dashboards import blank_panels
-from tests.waiting import wait_until
 
 _DISK = "/var/lib/neon"
 _SCRAPE_S = 3

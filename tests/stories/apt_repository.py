@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from debian_images.shell import built_once, sh
-from tests.majors import install_from_conda
+from tests.harness.majors import install_from_conda
 from tests.stories.cluster import REPOSITORY, Cluster
 
 _PORT = "8017"

@@ -3,10 +3,10 @@
 import json
 import subprocess
 
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.stories.alerts import HURRY, Night
 from tests.stories.cluster import Cluster, Failed
-from tests.waiting import wait_until
 
 NAME = "backups"
 _HOST = "watch"

@@ -19,9 +19,9 @@ from types import TracebackType
 from typing import IO, Any, Self
 
 from neon_services.ground import cores
-from tests import profile, seeds
+from tests.harness import profile, seeds
+from tests.oracles.suites.other_release import RELEASES
 from tests.stories.client import PLAYING, SESSIONS
-from tests.suites.other_release import RELEASES
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 LAB = ["/usr/bin/python3", str(REPOSITORY / "lab")]

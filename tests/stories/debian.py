@@ -7,10 +7,10 @@ import subprocess
 import time
 
 from debian_images.images import Images, default_state
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster, Failed, Log, say
 from tests.stories.layouts import EVERY_SERVICE
-from tests.waiting import wait_until
 
 NAME = "debian"
 _SERVERS = {"one": 1, "two": 2, "three": 3}

@@ -10,8 +10,8 @@ from pathlib import Path
 from debian_images.images import default_state
 from debian_images.shell import built_once, digest, locked
 from module_utils.neon_artifacts import tree_digest
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import REPOSITORY, Cluster, say
-from tests.waiting import wait_until
 
 #: Whatever else is in the top directory counts as deployed, so that a new folder cannot be forgotten.
 _NOT_DEPLOYED = {"build", "docs", "molecule", "simulation", "tests"}

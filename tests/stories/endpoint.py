@@ -2,9 +2,9 @@
 
 import re
 
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster
 from tests.stories.layouts import SERVERS
-from tests.waiting import wait_until
 
 _MODE = """
 import json, pathlib, sys

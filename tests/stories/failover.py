@@ -7,9 +7,9 @@ Faults of single links are in tests/partitions.
 import json
 import re
 
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster, Failed
 from tests.stories.endpoint import modes, pooled, primary
-from tests.waiting import wait_until
 
 _ROUNDS = """
 import sys, urllib.request

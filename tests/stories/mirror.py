@@ -6,11 +6,11 @@ import sys
 import time
 from datetime import UTC, datetime
 
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster, Failed, say
 from tests.stories.deployed import start_deployed
 from tests.stories.layouts import two_proxies
-from tests.waiting import wait_until
 
 _MARKER = "marker-7f3a9c"
 _OLD_KEY, _NEW_KEY = "1" * 64, "2" * 64

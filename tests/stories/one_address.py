@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.manual import documented, example_files
+from tests.harness.manual import documented, example_files
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster, Failed, say
 from tests.stories.drivers import Clientele, Drivers, drivers
 from tests.stories.endpoint import primary_with_standby
 from tests.stories.layouts import EVERY_SERVICE, MORE_PACKAGES, SERVERS
 from tests.stories.pools import pools
 from tests.stories.steps import Steps
-from tests.waiting import wait_until
 
 _SLEEP = "SELECT pg_sleep(3600)"
 _SLEEPING = f"FROM pg_stat_activity WHERE query LIKE '{_SLEEP}%' AND state = 'active'"

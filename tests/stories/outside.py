@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster, Failed, say
 from tests.stories.layouts import MORE_PACKAGES, SERVERS
 from tests.stories.mirror import mirror_follows
 from tests.stories.steps import Steps
 from tests.stories.three_servers import Operator, create_backup_bucket, deploy, expect_production, initialized, resolve
-from tests.waiting import wait_until
 
 Deployment = tuple[Cluster, Operator]
 _NEW_SERVERS = ("oak", "ash", "elm")

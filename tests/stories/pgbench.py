@@ -6,9 +6,9 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import LAB, Cluster, Failed, say
-from tests.waiting import wait_until
 
 
 def create_tables(cluster: Cluster) -> None:

@@ -5,7 +5,7 @@ This machine's apt must offer two builds of Debian 12's Postgres, as between a s
 
 import subprocess
 
-from tests.manual import documented
+from tests.harness.manual import documented
 from tests.stories.cluster import Cluster, Failed
 from tests.stories.layouts import ONE_PROXY
 from tests.stories.pgbench import no_errors

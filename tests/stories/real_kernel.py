@@ -9,8 +9,8 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster, Failed, Groups, Log, say
-from tests.waiting import wait_until
 
 NAME = "real-kernel"
 GROUPS: Groups = {

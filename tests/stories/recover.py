@@ -11,10 +11,10 @@ import sys
 from pathlib import Path
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster, Failed, Groups, Log, say
 from tests.stories.layouts import two_proxies
-from tests.waiting import wait_until
 
 NAME = "recover"
 _KEPT = re.compile(r"shop/(\w+): kept up to LSN (\S+), with the last commit at ([^;]+); (?:lost up to LSN (\S+))?")

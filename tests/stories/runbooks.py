@@ -7,10 +7,10 @@ import subprocess
 import sys
 from collections.abc import Callable
 
-from tests.manual import documented
-from tests.manual.shell import Shell
+from tests.harness.manual import documented
+from tests.harness.manual.shell import Shell
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import LAB, REPOSITORY, Cluster, Failed, Groups, say
-from tests.waiting import wait_until
 
 _TENANT, _TIMELINE = "3aa4c5e2b1d94f0e8c6d7f1029384756", "de200bd42b49cc1814412c7e592dd6e9"
 _PASSWORD = "not-a-secret-but-a-test-value"
@@ -26,7 +26,7 @@ GROUPS: Groups = {
 }
 _FETCH_PAGE = """
 import sys, urllib.request
-from tests.waiting import wait_until
+from tests.harness.waiting import wait_until
 opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 print(wait_until(lambda: opener.open("http://127.0.0.1:9090/consoles/index.html").read().decode(), "the page"), file=sys.stderr)
 """

@@ -1,9 +1,9 @@
 """Three safekeepers become five, and three again: the first two, on which everything was, go. Then one loses its disk."""
 
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster, Failed, Groups
 from tests.stories.deployed import start_deployed
-from tests.waiting import wait_until
 
 NAME = "safekeepers"
 _LOSE_DISK = (

@@ -7,8 +7,8 @@ processes, and a reboot of every host.
 import copy
 import json
 
-from tests.credentials import Authority
-from tests.manual import documented
+from tests.harness.credentials import Authority
+from tests.harness.manual import documented
 from tests.stories.cluster import Cluster, Failed
 from tests.stories.layouts import TWO_PROXIES
 from tests.stories.secrets import certificate

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.manual import documented
+from tests.harness.manual import documented
 from tests.stories import pgbench, postgres, upgrade
 from tests.stories.cluster import Cluster, Failed, say
 from tests.stories.deployed import start_deployed

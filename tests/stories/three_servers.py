@@ -14,7 +14,8 @@ import tempfile
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.stories.client import SESSIONS
 from tests.stories.cluster import LAB, REPOSITORY, Cluster, Failed, say
 from tests.stories.endpoint import primary
@@ -22,7 +23,6 @@ from tests.stories.failover import fail_over, problems
 from tests.stories.layouts import MORE_PACKAGES, SERVERS
 from tests.stories.steps import Steps
 from tests.support.terminal import converse
-from tests.waiting import wait_until
 
 _NEW_SERVERS = ("oak", "ash", "elm")
 _VAULT_PASSWORD = "what the operators share"

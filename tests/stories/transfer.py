@@ -3,13 +3,13 @@
 import re
 from functools import partial
 
-from tests import profile
-from tests.manual import documented
+from tests.harness import profile
+from tests.harness.manual import documented
+from tests.oracles.suites.other_release import RELEASES
 from tests.stories.cluster import Cluster, Failed
 from tests.stories.deployed import wait_until_healthy
 from tests.stories.layouts import EVERY_SERVICE, SERVERS
 from tests.stories.runbooks import expect
-from tests.suites.other_release import RELEASES
 
 NAME = "transfer"
 #: The owner of the source's database. The import keeps its password, but the control plane does not learn it.

@@ -14,9 +14,9 @@ import psycopg
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local.processes import AS_USER, SCRIPTS, give_to_services, make_directory
 from neon_services.local.services import POSTGRES
-from tests.manual import documented
-from tests.manual.shell import Shell
-from tests.waiting import wait_until
+from tests.harness.manual import documented
+from tests.harness.manual.shell import Shell
+from tests.harness.waiting import wait_until
 
 
 class RestoreFailed(Exception):

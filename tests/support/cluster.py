@@ -27,8 +27,8 @@ from neon_services.local.processes import USER, Process, descendants, kill, make
 from neon_services.local.services import Safekeeper as Safekeeper
 from neon_services.local.services import http as http
 from neon_services.local.tokens import Tokens
-from tests.ports import free_port as free_port
-from tests.waiting import wait_until as wait_until
+from tests.harness.ports import free_port as free_port
+from tests.harness.waiting import wait_until as wait_until
 
 PASSWORD = services.SUPERUSER
 

@@ -21,9 +21,9 @@ from neon_services.local import services
 from neon_services.local.control_plane import ControlPlane
 from neon_services.local.processes import give_to_services, kill, make_directory
 from neon_services.local.tokens import Tokens
-from tests.ports import first_agent_port
+from tests.harness.ports import first_agent_port
+from tests.harness.waiting import wait_until
 from tests.support.cluster import Cluster, descendants, free_port
-from tests.waiting import wait_until
 
 
 class Whole(Cluster):

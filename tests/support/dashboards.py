@@ -5,7 +5,7 @@ import math
 import re
 from urllib.parse import urlencode
 
-from tests.manual import REPOSITORY
+from tests.harness.manual import REPOSITORY
 
 DIRECTORY = REPOSITORY / "roles/monitoring/files/dashboards"
 _VARIABLES = {"$__rate_interval": "10m", "$project": ".+"}

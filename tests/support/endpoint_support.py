@@ -9,7 +9,7 @@ import psycopg
 
 from neon_services.ground.ids import TimelineId
 from neon_services.local import services
-from tests.ports import first_agent_port
+from tests.harness.ports import first_agent_port
 from tests.support.cluster import PASSWORD, Cluster, Process, free_port, http
 from tests.support.control_plane_support import Project
 

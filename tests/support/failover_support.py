@@ -13,7 +13,7 @@ from neon_services.ground.auth import Scope
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local import services
 from neon_services.local.processes import give_to_services, kill, make_directory
-from tests.ports import first_agent_port
+from tests.harness.ports import first_agent_port
 from tests.support.cluster import descendants, free_port, wait_until
 from tests.support.control_plane_support import Project, Whole, running_whole
 from tests.support.link_proxy import LinkProxy, Way

@@ -16,9 +16,9 @@ import psycopg
 from neon_services.local.certificates import Authority
 from neon_services.local.processes import give_to_services, make_directory
 from neon_services.protocols.follow import SOURCE_GRANT
+from tests.harness.waiting import wait_until
 from tests.support.api_support import OWNER, ApiProject, refusal_of
 from tests.support.compute_fixture import Database, run
-from tests.waiting import wait_until
 
 PASSWORD = "it's a \\ s€cret:"
 AMCHECK = ("pg_amcheck", "--install-missing", "--heapallindexed", "--no-strict-names", "--exclude-schema=pg_*temp_*")

@@ -130,8 +130,6 @@ def encode(records: InterpretedRecords, payload_format: str, zstd_level: int | N
     return payload if zstd_level is None else compress(payload, zstd_level)
 
 
-
-
 def decode(payload: bytes, payload_format: str, *, compressed: bool) -> InterpretedRecords:
     """Read the payload of a message. Raises ProtocolViolation."""
     if compressed:

@@ -6,10 +6,10 @@ import signal
 from pathlib import Path
 
 from neon_services.local.processes import descendants, kill
+from tests.harness.waiting import is_running, wait_until
 from tests.support.control_plane_support import Project
 from tests.support.failover_support import Served, metric
 from tests.support.wire import Wire
-from tests.waiting import is_running, wait_until
 
 
 class Keeping(Served):

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from neon_services.local.processes import end_leftovers, find_marked
-from tests.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 
 class Local:

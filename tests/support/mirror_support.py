@@ -16,9 +16,9 @@ from neon_services.local.processes import AS_USER, SCRIPTS, Process, kill, make_
 from neon_services.mirror.formats import Manifest
 from neon_services.mirror.restore import choose_point
 from neon_services.mirror.store import Store
+from tests.harness.waiting import wait_until
 from tests.support.cluster import descendants, free_port
 from tests.support.control_plane_support import Whole
-from tests.waiting import wait_until
 
 PATIENCE_S = 180
 

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from neon_services.local.services import SUPERUSER, password_hash
-from tests.profile import EVERYTHING_COMPILED
+from tests.harness.profile import EVERYTHING_COMPILED
 from tests.support.cluster import PASSWORD, Cluster, Compute
 
 SETTINGS = {

@@ -18,9 +18,9 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
-from tests.credentials import Authority
-from tests.ports import free_port
-from tests.waiting import wait_until
+from tests.harness.credentials import Authority
+from tests.harness.ports import free_port
+from tests.harness.waiting import wait_until
 
 USER, TOKEN = "dns-operator", "a token/with $igns & {{ braces"
 _PORTS = ("acme", "management", "dns", "records", "api")

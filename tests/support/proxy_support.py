@@ -18,10 +18,10 @@ from typing import Any
 
 from neon_services.local.processes import SCRIPTS, Process, give_to_services, make_directory
 from neon_services.local.services import wait_ready
-from tests.credentials import Authority
+from tests.harness.credentials import Authority
+from tests.harness.waiting import wait_until
 from tests.support.cluster import free_port, installed_major
 from tests.support.stock_server import StockServer
-from tests.waiting import wait_until
 
 ZONE = "db.test"
 USER, PASSWORD, DATABASE = "app_owner", "npg_Sécret;1", "app"

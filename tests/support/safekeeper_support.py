@@ -30,9 +30,9 @@ from neon_services.protocols.safekeeper_messages import (
     VoteResponse,
     parse_acceptor_message,
 )
+from tests.harness.waiting import until as until
+from tests.harness.waiting import wait_until
 from tests.support.cluster import LIBRARIES, SCRIPTS, Process, free_port, http
-from tests.waiting import until as until
-from tests.waiting import wait_until
 
 
 class Service(Process):

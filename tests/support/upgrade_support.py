@@ -4,7 +4,7 @@ import json
 import subprocess
 
 from neon_services.local.services import POSTGRES
-from tests.suites.servers import Server
+from tests.oracles.suites.servers import Server
 from tests.support.api_support import ApiProject
 from tests.support.control_plane_support import ended_operation
 

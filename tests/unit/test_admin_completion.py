@@ -1,7 +1,7 @@
 """What bash offers for a command line of neon-admin."""
 
-from tests.manual import documented
-from tests.manual.shell import Shell
+from tests.harness.manual import documented
+from tests.harness.manual.shell import Shell
 
 _OFFERS = {
     "dra": "drain",

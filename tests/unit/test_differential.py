@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.differential.__main__ import fixed_run
-from tests.differential.counters import distance
-from tests.differential.difference import Both, Difference
-from tests.differential.generator import generate, with_upgrades
-from tests.differential.runner import Runner
-from tests.differential.script import ACTIONS, UPGRADES, Script, Start, Step
-from tests.differential.shrink import Failure, Shrinker
-from tests.differential.xids import ordinal
+from tests.oracles.differential.__main__ import fixed_run
+from tests.oracles.differential.counters import distance
+from tests.oracles.differential.difference import Both, Difference
+from tests.oracles.differential.generator import generate, with_upgrades
+from tests.oracles.differential.runner import Runner
+from tests.oracles.differential.script import ACTIONS, UPGRADES, Script, Start, Step
+from tests.oracles.differential.shrink import Failure, Shrinker
+from tests.oracles.differential.xids import ordinal
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 Run = Callable[[Script], Failure | None]
@@ -31,7 +31,7 @@ def test_a_script_survives_its_text_and_extends_a_shorter_one(seed: int) -> None
 
 
 def test_a_seed_gives_the_same_script_in_every_process() -> None:
-    program = "from tests.differential.generator import generate; print(generate(7, 2000), end='')"
+    program = "from tests.oracles.differential.generator import generate; print(generate(7, 2000), end='')"
     environment = os.environ | {"PYTHONHASHSEED": "12345"}  # the order of sets must not matter
     other = subprocess.run([sys.executable, "-c", program], cwd=REPOSITORY, env=environment, capture_output=True, check=True)
     assert other.stdout.decode() == str(generate(7, 2000))

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import manual
-from tests.manual import coverage
+from tests.harness import manual
+from tests.harness.manual import coverage
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 DOCUMENTS = [*sorted(REPOSITORY.glob("*.md")), *sorted((REPOSITORY / "docs").rglob("*.md"))]
@@ -48,7 +48,7 @@ def test_every_command_is_run_by_a_test() -> None:
     known = coverage.runners().keys() | coverage.MENTIONED.keys() | coverage.NOT_RUN.keys()
     known |= set(filter(coverage.BENCHMARK.fullmatch, manual.commands()))
     missing = {command: pages for command, pages in manual.commands().items() if command not in known}
-    assert not missing, "run each in a test, which takes it with tests.manual.documented(); mark a block of output as ```text"
+    assert not missing, "run each in a test, which takes it with documented(); mark a block of output as ```text"
 
 
 @pytest.mark.long

@@ -8,8 +8,8 @@ import pytest
 import yaml
 
 from neon_services.pytest_plugin import plugin
-from tests import live_surface
-from tests.manual import commands_in
+from tests.harness import live_surface
+from tests.harness.manual import commands_in
 from tests.releases import LAST_RELEASE, REPOSITORY, released_tree
 
 SCRIPTS = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["scripts"]

@@ -6,9 +6,9 @@ import subprocess
 
 import pytest
 
-from tests.shards import MAKE_TEST, REPOSITORY, Part, Shard, gate, results
-from tests.shards.gate import Gate, Refusal, next_to_start
-from tests.shards.results import Result
+from tests.harness.shards import MAKE_TEST, REPOSITORY, Part, Shard, gate, results
+from tests.harness.shards.gate import Gate, Refusal, next_to_start
+from tests.harness.shards.results import Result
 
 RESULTS = results.PATH.relative_to(REPOSITORY)
 

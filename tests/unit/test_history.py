@@ -6,7 +6,7 @@ from typing import Any, cast
 import pytest
 
 from neon_services.wal.redo_helper import RedoHelper
-from tests.history.pages import Comparison, Files, manager_of
+from tests.oracles.history.pages import Comparison, Files, manager_of
 
 PAGE = 8192
 

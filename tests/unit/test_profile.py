@@ -7,8 +7,8 @@ import jinja2
 import pytest
 import yaml
 
-from tests import profile
-from tests.shards import PARTS, REPOSITORY
+from tests.harness import profile
+from tests.harness.shards import PARTS, REPOSITORY
 from tests.stories.cluster import Cluster
 
 TESTS = REPOSITORY / "tests"
@@ -40,8 +40,8 @@ def lacking(twin):
         named = (profile.left_out_of(f"story:{one}") for one in (name, name.partition("-")[2], name.partition("-")[0]))
         return next(filter(None, named), set())
     command = PARTS[twin].command
-    modules = re.findall(r"(?:tests\.|test-|-m (?=simulation))(\w+)", command)
-    places = [*modules, *(f"{module}/server.py" for module in modules), *re.findall(r"tests/(\S+\.py)", command)]
+    modules = re.findall(r"(?:tests\.(?:oracles\.|harness\.)?|test-|-m (?=simulation))(\w+)", command)
+    places = [*modules, *(f"oracles/{module}/server.py" for module in modules), *re.findall(r"tests/(\S+\.py)", command)]
     found = set().union(*map(profile.left_out_of, [*places, f"part:{twin}"]))
     return found | ({profile.DEBIAN_13} if "bookworm" in command else set())
 
@@ -90,7 +90,7 @@ def test_every_file_that_turns_a_default_of_postgres_off_is_listed():
                 unlisted[name] = missing
             if turned_off or not profile.left_out_of(name) & {profile.JIT, profile.AUTOVACUUM, profile.PARALLEL}:
                 needless.discard(name)
-    assert (unlisted, needless) == ({}, set()), "correct DEVIATIONS in tests/profile.py"
+    assert (unlisted, needless) == ({}, set()), "correct DEVIATIONS in tests/harness/profile.py"
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_every_listed_story_and_part_exists():
 @pytest.mark.parametrize(("variables", "cores"), [({}, "32"), ({"NEON_CORES": "1"}, "1")])
 def test_a_module_enters_the_image_of_the_profile_once(monkeypatch, variables, cores):
     def run_in_image(arguments, _packages):
-        assert arguments == ["tests.aging", "--rounds=1"] and profile.os.environ["NEON_CORES"] == cores
+        assert arguments == ["tests.oracles.aging", "--rounds=1"] and profile.os.environ["NEON_CORES"] == cores
         return 7
 
     monkeypatch.setattr(profile.os, "environ", dict(variables))
@@ -134,6 +134,6 @@ def test_a_module_enters_the_image_of_the_profile_once(monkeypatch, variables, c
     monkeypatch.setattr(profile, "stream_in_other_release", run_in_image)
     monkeypatch.setattr(profile.platform, "freedesktop_os_release", lambda: {"VERSION_CODENAME": "bookworm"})
     with pytest.raises(SystemExit, match="7"):
-        profile.enter("tests.aging", ["--rounds=1"])
+        profile.enter("tests.oracles.aging", ["--rounds=1"])
     profile.os.environ["NEON_RELEASE"] = "bookworm"
-    profile.enter("tests.aging", [])
+    profile.enter("tests.oracles.aging", [])

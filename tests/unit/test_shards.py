@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.shards import MAKE_TEST, PARTS, REPOSITORY, SHARDS, Part, Shard, choice, results
-from tests.shards import __main__ as command
+from tests.harness.shards import MAKE_TEST, PARTS, REPOSITORY, SHARDS, Part, Shard, choice, results
+from tests.harness.shards import __main__ as command
 from tests.stories import __main__ as stories
 from tests.stories import deployed
 

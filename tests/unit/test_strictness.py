@@ -13,10 +13,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests import seeds
-from tests.flaky import ROUNDS, plugin
-from tests.flaky.__main__ import repeated_files
-from tests.shards import REPOSITORY
+from tests.harness import seeds
+from tests.harness.flaky import ROUNDS, plugin
+from tests.harness.flaky.__main__ import repeated_files
+from tests.harness.shards import REPOSITORY
 
 _SOURCES = {
     "skip": "def test(): pytest.skip('no')",
@@ -27,7 +27,7 @@ _SOURCES = {
 }
 _SHOWS_SEEDS = """
 from hypothesis import given, strategies
-from tests import seeds
+from tests.harness import seeds
 
 def test_seed():
     print("<seed", seeds.current(), os.environ["PGBENCH_RANDOM_SEED"], end=">")
@@ -72,10 +72,10 @@ _CLOCK = re.compile(r"time\.|urandom|getpid|secrets\.")
 
 def run_pytest(place: Path, source: str, kept: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
     """Run one file of tests under a copy of our conftest.py."""
-    (place / "tests").mkdir(exist_ok=True)
-    for name in ("__init__.py", "conftest.py", "seeds.py"):
-        shutil.copy(REPOSITORY / "tests" / name, place / "tests")
-    (place / "tests/kept_seeds.toml").write_text(kept)
+    (place / "tests/harness").mkdir(parents=True, exist_ok=True)
+    for name in ("__init__.py", "conftest.py", "harness/__init__.py", "harness/seeds.py"):
+        shutil.copy(REPOSITORY / "tests" / name, place / "tests" / name)
+    (place / "tests/harness/kept_seeds.toml").write_text(kept)
     (place / "tests/test_it.py").write_text(f"import os, pytest\n{source}\n")
     environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": os.environ.get("PYTHONPATH", ""), **variables}
     command = [sys.executable, "-m", "pytest", "-qs", "-p", "_hypothesis_pytestplugin", "tests"]
@@ -114,7 +114,7 @@ def test_kept_seeds_belong_to_tests_that_exist() -> None:
 
 def test_no_test_draws_a_seed_from_the_clock_or_the_system() -> None:
     # Benchmarks are no tests, and the differential test draws a seed only when it is asked for a run of some duration.
-    exempt = ("tests/benchmarks/", "tests/seeds.py", "tests/differential/__main__.py")
+    exempt = ("tests/benchmarks/", "tests/harness/seeds.py", "tests/oracles/differential/__main__.py")
     found = []
     for path in (*REPOSITORY.glob("tests/**/*.py"), *REPOSITORY.glob("simulation/**/*.py")):
         if (name := str(path.relative_to(REPOSITORY))).startswith(exempt):
@@ -122,7 +122,7 @@ def test_no_test_draws_a_seed_from_the_clock_or_the_system() -> None:
         source = path.read_text()
         found += [f"{name}: {line}" for line in re.findall(r"(?im)^\s*\w*seed = .*", source) if _CLOCK.search(line)]
         found += [f"{name}:{line}" for line in _unseeded_lines(source)]
-    assert found == [], "take the seed from tests/seeds.py"
+    assert found == [], "take the seed from tests/harness/seeds.py"
 
 
 @pytest.mark.parametrize(
@@ -196,24 +196,24 @@ def test_examples_do_not_depend_on_what_an_earlier_test_has_imported(tmp_path: P
 
 
 def test_make_flaky_repeats_only_tests_that_depend_on_timing_and_fails_for_one_bad_run(tmp_path: Path) -> None:
-    shutil.copytree(REPOSITORY / "tests/flaky", tmp_path / "tests/flaky")
-    options = "-p tests.flaky.plugin --repeat-timed=9"
+    shutil.copytree(REPOSITORY / "tests/harness/flaky", tmp_path / "tests/harness/flaky")
+    options = "-p tests.harness.flaky.plugin --repeat-timed=9"
     done = run_pytest(tmp_path, _DEPEND_ON_TIMING, PYTEST_ADDOPTS=options)
     assert Counter(re.findall(r"<(\w+)>", done.stdout)) == {"plain": 1, "thread": 9, "collector": 9, "deadline": 9, "luck": 4}
     assert done.returncode == 1 and "1 failed, 4 passed" in done.stdout
 
 
 def test_the_plugin_of_make_flaky_can_repeat_every_test(tmp_path: Path) -> None:
-    shutil.copytree(REPOSITORY / "tests/flaky", tmp_path / "tests/flaky")
-    done = run_pytest(tmp_path, _DEPEND_ON_TIMING, PYTEST_ADDOPTS="-p tests.flaky.plugin --repeat=3")
+    shutil.copytree(REPOSITORY / "tests/harness/flaky", tmp_path / "tests/harness/flaky")
+    done = run_pytest(tmp_path, _DEPEND_ON_TIMING, PYTEST_ADDOPTS="-p tests.harness.flaky.plugin --repeat=3")
     assert Counter(re.findall(r"<(\w+)>", done.stdout)) == dict.fromkeys(
         ("plain", "thread", "collector", "deadline", "luck"), 3
     )
 
 
 def test_make_flaky_stalls_the_event_loop_in_a_repetition(tmp_path: Path) -> None:
-    shutil.copytree(REPOSITORY / "tests/flaky", tmp_path / "tests/flaky")
-    done = run_pytest(tmp_path, _NOTES_STALLS, PYTEST_ADDOPTS="-p tests.flaky.plugin --repeat-timed=3")
+    shutil.copytree(REPOSITORY / "tests/harness/flaky", tmp_path / "tests/harness/flaky")
+    done = run_pytest(tmp_path, _NOTES_STALLS, PYTEST_ADDOPTS="-p tests.harness.flaky.plugin --repeat-timed=3")
     assert re.findall(r"<(\d) stalls>", done.stdout) == ["0", "2", "2"]
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.suites.outcomes import Outcome, differences, has_only_late_notices, read_results, read_schedule
+from tests.oracles.suites.outcomes import Outcome, differences, has_only_late_notices, read_results, read_schedule
 
 POSTGRES_15 = """\
 ============== running regression test queries        ==============

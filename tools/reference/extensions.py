@@ -1,4 +1,4 @@
-"""extensions.md. tests/extensions runs the same list."""
+"""extensions.md. tests/oracles/extensions runs the same list."""
 
 from neon_services.protocols.extensions import SUPPORTED
 from tools.reference.pages import filled, table

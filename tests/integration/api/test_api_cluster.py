@@ -14,11 +14,11 @@ from module_utils.neon_http import Api
 from neon_services.ground.auth import Scope
 from neon_services.local import services
 from neon_services.local.processes import AS_USER, LIBRARIES, SCRIPTS, Process, make_directory
-from tests.manual import documented
-from tests.manual.shell import Shell
+from tests.harness.manual import documented
+from tests.harness.manual.shell import Shell
+from tests.harness.waiting import wait_until
 from tests.support.cluster import free_port
 from tests.support.failover_support import Served, running_redundant
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

@@ -14,10 +14,10 @@ from datetime import datetime
 
 import pytest
 
-from tests import seeds
+from tests.harness import seeds
+from tests.harness.waiting import wait_until
 from tests.support.api_support import ApiProject, now, refusal_of
 from tests.support.control_plane_support import Whole, running_whole
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

@@ -4,10 +4,10 @@ import psycopg
 import pytest
 
 from neon_services.local.processes import descendants, kill
+from tests.harness.waiting import wait_until
 from tests.support.api_support import OWNER, now
 from tests.support.backup_support import Backups, admin_shell
 from tests.support.compute_fixture import Database
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from neon_services.control_plane.reconcile.removal import forget_compute_host
-from tests.ports import free_port
+from tests.harness.ports import free_port
+from tests.harness.waiting import wait_until
 from tests.support.api_support import ApiProject, now
 from tests.support.masking_support import KEEP_THE_REST, CopyFailed, await_copy, begin_copy, copy, rule, specs_on_host
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long, pytest.mark.own_cluster]
 

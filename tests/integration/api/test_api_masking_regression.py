@@ -12,9 +12,9 @@ from neon_services.ground.auth import Scope
 from neon_services.local.processes import give_to_services, make_directory
 from neon_services.local.services import POSTGRES, SUPERUSER
 from neon_services.pageserver.tenants.bootstrap import run_initdb
-from tests.ports import free_port
-from tests.suites.servers import Server
-from tests.suites.sources import fetch_tests
+from tests.harness.ports import free_port
+from tests.oracles.suites.servers import Server
+from tests.oracles.suites.sources import fetch_tests
 from tests.support.api_support import ApiProject
 from tests.support.masking_support import KEEP_THE_REST, ask_storage, await_copy, begin_copy, left_out, pages_and_wal, rule
 from tests.support.upgrade_support import server_of, succeed

@@ -11,8 +11,8 @@ from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
 from neon_services.ground.lsn import parse_lsn
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local import services
+from tests.harness.waiting import wait_until
 from tests.support.failover_support import Machine
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster(agent_options=())]
 

@@ -6,8 +6,8 @@ import psycopg
 import pytest
 
 from neon_services.ground.lsn import format_lsn, parse_lsn
+from tests.harness.waiting import wait_until
 from tests.support.api_support import OWNER, ApiProject, now
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.quick]
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from tests.harness.waiting import wait_until
 from tests.support.api_support import ApiProject, now
 from tests.support.compute_fixture import Database
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -20,9 +20,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from psycopg import sql
 
 from neon_services.local.processes import descendants, kill
+from tests.harness.waiting import wait_until
 from tests.support.api_support import OWNER, ApiProject, now, refusal_of
 from tests.support.control_plane_support import running_whole
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

@@ -5,7 +5,7 @@ import random
 import psycopg
 import pytest
 
-from tests import seeds
+from tests.harness import seeds
 from tests.support.control_plane_support import Project, Whole, running_whole
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

@@ -8,9 +8,9 @@ from psycopg import pq
 
 from neon_services.compute.catalog.privileges import LOGICAL_ROLE, create_role, ensure_privileges, reaches_host
 from neon_services.local.services import SUPERUSER, password_hash
+from tests.harness.waiting import wait_until
 from tests.support.compute_fixture import running_stock
 from tests.support.owner_support import Project, Session, owner_fixture, project_fixture  # noqa: F401 - fixtures
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.quick]
 

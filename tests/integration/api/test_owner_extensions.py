@@ -8,9 +8,9 @@ import psycopg
 import pytest
 
 from neon_services.local.services import SUPERUSER
+from tests.harness.waiting import wait_until
 from tests.support.compute_fixture import run, running_stock
 from tests.support.owner_support import Project, Session, project_fixture  # noqa: F401 - fixtures
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

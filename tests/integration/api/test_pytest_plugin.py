@@ -12,13 +12,13 @@ import pytest
 
 from neon_services.pytest_plugin.api import Api, ApiFailure
 from neon_services.pytest_plugin.branches import LIFETIME, Branches, Settings
-from tests.manual import documented, example_files
-from tests.manual.shell import Shell
+from tests.harness.manual import documented, example_files
+from tests.harness.manual.shell import Shell
+from tests.harness.waiting import is_running, wait_until
 from tests.support.api_support import ApiProject
 from tests.support.cluster import descendants
 from tests.support.control_plane_support import LikeLocal
 from tests.support.masking_support import copy
-from tests.waiting import is_running, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster(kind=LikeLocal)]
 

@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from neon_services.control_plane.state.model import DEFAULT_RETENTION_S
-from tests.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -5,7 +5,7 @@ import struct
 import pytest
 
 from neon_services.local.services import SUPERUSER
-from tests.profile import EVERYTHING_COMPILED, EVERYTHING_INLINED, MAY_LACK_JIT
+from tests.harness.profile import EVERYTHING_COMPILED, EVERYTHING_INLINED, MAY_LACK_JIT
 from tests.support.owner_support import owner_fixture, project_fixture  # noqa: F401 - fixtures
 from tests.support.wire import Wire, message
 

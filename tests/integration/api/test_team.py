@@ -10,8 +10,8 @@ import pytest
 
 from neon_services.local.processes import SCRIPTS
 from neon_services.local.services import http
+from tests.harness.waiting import wait_until
 from tests.support.api_support import OWNER, now
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

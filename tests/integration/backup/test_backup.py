@@ -17,12 +17,12 @@ from neon_services.admin.backup.target import Target
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn, segment_file_name
 from neon_services.local.services import http
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.s3_store import ENVIRONMENT, running_store
+from tests.harness.waiting import wait_until
 from tests.releases import RELEASES, released_python
-from tests.s3_store import ENVIRONMENT, running_store
 from tests.support.api_support import ApiProject
 from tests.support.backup_support import Backups, RestoreFailed, admin_shell, clock, wait_known_committed
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 

@@ -8,7 +8,7 @@ import pytest
 
 from neon_services.compute.node.node import SUPERSEDED
 from neon_services.ground.lsn import XLOG_BLCKSZ, parse_lsn
-from tests import seeds
+from tests.harness import seeds
 from tests.integration.compute.support import branch
 from tests.support.cluster import Cluster, Compute, http, wait_until
 

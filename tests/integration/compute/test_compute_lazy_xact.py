@@ -13,10 +13,10 @@ import pytest
 from neon_services.ground.ids import TimelineId
 from neon_services.local import services
 from neon_services.local.processes import give_to_services
+from tests.harness.waiting import wait_until
 from tests.support.cluster import Cluster, Compute, running_cluster
 from tests.support.compute_fixture import run, running_stock
 from tests.support.pageserver_support import put
-from tests.waiting import wait_until
 
 SEGMENT_XIDS, SEGMENT_BYTES, SEGMENTS = 1 << 20, 32 * 8192, 5
 #: Each round has committed and aborted rows, and nothing reads them, so they have no hint bits.

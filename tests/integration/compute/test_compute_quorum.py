@@ -13,10 +13,10 @@ import psycopg
 import pytest
 
 from neon_services.ground.ids import TimelineId
+from tests.harness.waiting import is_running
 from tests.integration.compute.support import built_with
 from tests.support.cluster import PASSWORD, USER, Cluster, Compute, wait_until
 from tests.support.compute_fixture import SUPERUSER, Database, run, running_stock
-from tests.waiting import is_running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 

@@ -8,11 +8,11 @@ from functools import partial
 import psycopg
 import pytest
 
+from tests.integration.compute.library_support import Ground
+from tests.integration.compute.library_support import compute as compute
+from tests.integration.compute.library_support import ground as ground
 from tests.support import compute_fixture
 from tests.support.compute_fixture import Database, run
-from tests.support.library_support import Ground
-from tests.support.library_support import compute as compute
-from tests.support.library_support import ground as ground
 from tests.unit.compute.source_server import REFUSE_FILE
 
 pytestmark = pytest.mark.postgres

@@ -4,8 +4,8 @@ import psycopg
 import pytest
 
 from neon_services.ground.ids import TimelineId
-from tests.extensions.samples import SAMPLES
 from tests.integration.compute.support import built_with
+from tests.oracles.extensions.samples import SAMPLES
 from tests.support.cluster import http, wait_until
 from tests.support.planted import planted
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.compute.library_support import Ground
+from tests.integration.compute.library_support import compute as compute
+from tests.integration.compute.library_support import ground as ground
 from tests.support.cluster import LIBRARIES, REPOSITORY, wait_until
 from tests.support.compute_fixture import Database, run
-from tests.support.library_support import Ground
-from tests.support.library_support import compute as compute
-from tests.support.library_support import ground as ground
 from tests.unit.compute.source_server import Source
 
 pytestmark = pytest.mark.postgres

@@ -15,13 +15,13 @@ import psycopg
 import pytest
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, XLOG_BLCKSZ, format_lsn
-from tests import seeds
+from tests.harness import seeds
+from tests.integration.compute.library_support import Ground
+from tests.integration.compute.library_support import compute as compute
+from tests.integration.compute.library_support import ground as ground
 from tests.support.cluster import LIBRARIES, make_directory, wait_until
 from tests.support.compute_fixture import Database, SourceServer, build_compute, make_source, run
 from tests.support.io_methods import each_io_method
-from tests.support.library_support import Ground
-from tests.support.library_support import compute as compute
-from tests.support.library_support import ground as ground
 from tests.unit.compute.source_server import FAULT_FILE, Source
 
 pytestmark = pytest.mark.postgres

@@ -8,7 +8,7 @@ import pytest
 
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.ground.ids import TimelineId
-from tests import seeds
+from tests.harness import seeds
 from tests.support.cluster import REPOSITORY, wait_until
 from tests.support.planted import BROKEN_HOT_CHAIN, WRONG_SUFFIX, planted
 

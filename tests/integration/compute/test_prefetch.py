@@ -4,8 +4,8 @@ import psycopg
 import pytest
 
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
+from tests.harness.profile import MAY_LACK_JIT
 from tests.integration.compute.support import make as make
-from tests.profile import MAY_LACK_JIT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -15,10 +15,10 @@ from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.compute_agent.agent import PAST_MAX
 from neon_services.ground.auth import Scope
 from neon_services.local.processes import descendants, kill
+from tests.harness.waiting import wait_until
 from tests.support.cluster import http, titled
 from tests.support.control_plane_support import Project
 from tests.support.io_methods import each_io_method
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster(agent_options=("--cache-limit-mb", "24"))]
 

@@ -12,7 +12,7 @@ from neon_services.compute.datadir.clean_stop import wal_behind_clean_stop
 from neon_services.compute.datadir.datadir import BASE_DIRECTORY, CONTROL_FILE, DataDirectory
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn, segment_file_name, segment_number
 from neon_services.wal.control_data import ControlFile, DBState
-from tests.history.pages import fullbackup, members
+from tests.oracles.history.pages import fullbackup, members
 from tests.support.cluster import Cluster, Compute, make_directory, wait_until
 from tests.support.compute_fixture import Database
 

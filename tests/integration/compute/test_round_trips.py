@@ -12,9 +12,9 @@ import yaml
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.ground.ids import TimelineId
 from neon_services.local.services import http
+from tests.harness.waiting import wait_until
 from tests.integration.compute.support import branch
 from tests.support.cluster import descendants, titled
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

@@ -7,8 +7,8 @@ import psycopg
 import pytest
 
 from neon_services.local.services import password_hash
+from tests.harness.waiting import wait_until
 from tests.support.cluster import Cluster, Compute, http
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 

@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
+from tests.harness.waiting import wait_until
 from tests.support.failover_support import Served, running_redundant
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

@@ -20,10 +20,10 @@ from cryptography import x509
 from neon_services.ground.ids import TimelineId
 from neon_services.local import services
 from neon_services.local.processes import give_to_services, make_directory
-from tests.credentials import Authority, TokenKey
+from tests.harness.credentials import Authority, TokenKey
+from tests.harness.waiting import is_running
 from tests.support.cluster import PASSWORD, Cluster, descendants, free_port, http, wait_until
 from tests.support.endpoint_support import Agent, query
-from tests.waiting import is_running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.quick]
 

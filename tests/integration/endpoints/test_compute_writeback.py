@@ -16,10 +16,10 @@ from neon_services.compute_host.writeback import PERIOD_S
 from neon_services.ground.durable import sync_filesystem
 from neon_services.ground.errors import NeonError
 from neon_services.local.processes import USER, make_directory
+from tests.harness.waiting import is_running
 from tests.support.cluster import wait_until
 from tests.support.endpoint_support import Agent, query
 from tests.support.io_methods import each_io_method
-from tests.waiting import is_running
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

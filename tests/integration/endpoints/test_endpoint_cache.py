@@ -5,9 +5,9 @@ import pytest
 
 from neon_services.compute.catalog.privileges import LOGICAL_ROLE
 from neon_services.compute_agent.log_files import START
+from tests.harness.waiting import wait_until
 from tests.support.api_support import ApiProject
 from tests.support.endpoint_support import Endpoint
-from tests.waiting import wait_until
 
 pytestmark = [
     pytest.mark.cluster,

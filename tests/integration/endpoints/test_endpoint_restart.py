@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from neon_services.protocols import pgwire
+from tests.harness.waiting import wait_until
 from tests.support.control_plane_support import Project
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.smoke]
 

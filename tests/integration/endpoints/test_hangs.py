@@ -12,9 +12,9 @@ import pytest
 from neon_services.ground.auth import Scope
 from neon_services.local.processes import descendants
 from neon_services.local.services import http
+from tests.harness.waiting import wait_until
 from tests.support.api_support import ApiProject
 from tests.support.freezing import frozen
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster, pytest.mark.long]
 

@@ -13,9 +13,9 @@ import pytest
 
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local.processes import give_to_services
+from tests.harness.waiting import wait_until
 from tests.support.control_plane_support import Project, Whole, running_whole
 from tests.support.loop_disk import hung, loop_disk
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster, pytest.mark.long]
 

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from tests.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

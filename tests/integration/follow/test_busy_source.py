@@ -6,11 +6,11 @@ from datetime import datetime
 import psycopg
 import pytest
 
+from tests.harness.waiting import wait_until
 from tests.support.api_support import now
 from tests.support.backup_support import admin_shell
 from tests.support.compute_fixture import Database
 from tests.support.follow_support import repeating
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

@@ -5,10 +5,10 @@ from datetime import datetime
 
 import pytest
 
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.support.api_support import OWNER
 from tests.support.backup_support import admin_shell
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long, pytest.mark.quick]
 

@@ -8,10 +8,10 @@ from neon_services.compute.jobs.follow.subscriber.publication import check_publi
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.follow import Exclusions
 from neon_services.source.sessions import connect
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.support.backup_support import admin_shell
 from tests.support.follow_support import WRITABLE, assert_same, plain_dump, repeating
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long, pytest.mark.quick]
 

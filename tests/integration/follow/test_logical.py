@@ -9,11 +9,11 @@ import pytest
 
 from neon_services.compute.jobs.follow.subscriber.dumps import dump
 from neon_services.compute.jobs.follow.subscriber.scope import Scope
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.support.api_support import now
 from tests.support.backup_support import admin_shell
 from tests.support.follow_support import PASSWORD, WRITABLE, Follows, Refusal, assert_same, plain_dump
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

@@ -4,10 +4,10 @@ import re
 
 import pytest
 
-from tests.suites.sources import fetch_tests
+from tests.harness.waiting import wait_until
+from tests.integration.follow.regression_source import run_regression
+from tests.oracles.suites.sources import fetch_tests
 from tests.support.follow_support import Refusal
-from tests.support.regression_source import run_regression
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

@@ -7,8 +7,8 @@ import pytest
 
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local.processes import AS_USER, REPOSITORY
+from tests.harness.waiting import wait_until
 from tests.support.failover_support import Machine, running_redundant
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from tests.suites.sources import fetch_tests
+from tests.harness.waiting import wait_until
+from tests.integration.follow.regression_source import run_regression
+from tests.oracles.suites.sources import fetch_tests
 from tests.support.follow_support import AMCHECK, assert_same, plain_dump
-from tests.support.regression_source import run_regression
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 
@@ -39,7 +39,7 @@ def run_suite_and_follow(source, follow, results):
                 points.append(wait_until(lambda: restore_point(source), "a restore point"))
             passed = [outcome.passed for outcome in suite.result().values()]
             print(f"{sum(passed)} of {len(passed)} tests pass, with {source.log_text().count('by signal')} crashes")
-            assert sum(passed) > len(passed) / 2  # as in tests.suites; tablespaces and borrowed tests fail
+            assert sum(passed) > len(passed) / 2  # as in tests.oracles.suites; tablespaces and borrowed tests fail
     points.append(restore_point(source))
     source.sql("select pg_switch_wal()")
     return project, [points[(len(points) - 1) * number // (MOMENTS - 1)] for number in range(MOMENTS)]

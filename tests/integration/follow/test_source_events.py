@@ -5,9 +5,9 @@ import subprocess
 
 import pytest
 
+from tests.harness.waiting import wait_until
 from tests.support.failover_support import metric
 from tests.support.follow_support import Refusal
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

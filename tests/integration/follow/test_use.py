@@ -7,7 +7,8 @@ import psycopg
 import pytest
 
 from neon_services.local.processes import AS_USER
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.support import masking_support
 from tests.support.api_support import OWNER
 from tests.support.backup_support import Backups, admin_shell
@@ -15,7 +16,6 @@ from tests.support.compute_fixture import Database
 from tests.support.failover_support import metric
 from tests.support.follow_support import PASSWORD, Follows, Sources
 from tests.support.row_history import ask
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

@@ -11,11 +11,11 @@ import pytest
 
 from neon_services.ground.auth import Scope
 from neon_services.protocols.follow import SOURCE_GRANT
+from tests.harness.waiting import wait_until
 from tests.support.backup_support import admin_shell
 from tests.support.compute_fixture import Database
 from tests.support.follow_support import PASSWORD, Follows, Refusal
 from tests.support.masking_support import KEEP_THE_REST, CopyFailed, ask_storage, copy, left_out, rule
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

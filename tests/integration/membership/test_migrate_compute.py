@@ -16,12 +16,12 @@ from typing import Any
 
 import pytest
 
-from tests import seeds
+from tests.harness import seeds
+from tests.harness.waiting import wait_until
 from tests.support.cluster import LIBRARIES, Cluster, Compute, make_directory, running_cluster
 from tests.support.cluster import http as request
 from tests.support.histories import Clients
 from tests.support.membership_support import write_row
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 SEED = int(os.environ.get("NEON_MIGRATE_SEED", seeds.current()))

@@ -14,6 +14,7 @@ from aiohttp import web
 from neon_services.ground.lsn import Lsn, segment_file_name
 from neon_services.safekeeper.copies.snapshot_tar import member_header, member_padding
 from neon_services.safekeeper.log.control_file import ControlFile
+from tests.harness.waiting import until
 from tests.support.cluster import http
 from tests.support.membership_support import present, pull
 from tests.support.offload_support import (
@@ -25,7 +26,6 @@ from tests.support.offload_support import (
 )
 from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, new_ttid, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
-from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 SEGMENT = 1 << 20

@@ -21,11 +21,11 @@ from neon_services.protocols.safekeeper_messages import (
     VoteResponse,
     parse_acceptor_message,
 )
+from tests.harness.waiting import until
 from tests.support.cluster import http
 from tests.support.membership_support import create, members, present, proposer, refusal, scrape
 from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, dead, new_ttid, running_fleet
 from tests.unit.safekeeper.walmaker import PG_VERSION, WalMaker
-from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 SEGMENT = 1 << 20

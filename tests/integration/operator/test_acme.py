@@ -16,11 +16,11 @@ from cryptography.x509 import Certificate, load_pem_x509_certificate
 
 from filter_plugins.neon_acme import derived_key
 from neon_services.local.control_plane import ZONE
-from tests.manual import REPOSITORY, documented
-from tests.ports import free_port
+from tests.harness.manual import REPOSITORY, documented
+from tests.harness.ports import free_port
+from tests.harness.waiting import wait_until
 from tests.support.control_plane_support import Project, running_whole
 from tests.support.pebble import TOKEN, Pebble
-from tests.waiting import wait_until
 
 KEY = derived_key("0" * 64, ZONE)
 DAY_S = 86400

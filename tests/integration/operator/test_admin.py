@@ -19,14 +19,14 @@ from neon_services.ground.ids import TimelineId
 from neon_services.ground.net import parse_endpoint
 from neon_services.local import services
 from neon_services.local.processes import AS_USER, SCRIPTS, make_directory
-from tests.manual import documented
-from tests.manual.shell import Shell
+from tests.harness.manual import documented
+from tests.harness.manual.shell import Shell
+from tests.harness.waiting import wait_until
 from tests.releases import RELEASES, released_tree
 from tests.support.api_support import ApiProject
 from tests.support.cluster import free_port, http
 from tests.support.compute_fixture import running_stock
 from tests.support.control_plane_support import Project, restart
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster, pytest.mark.quick]
 

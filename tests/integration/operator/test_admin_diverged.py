@@ -10,10 +10,10 @@ import pytest
 from neon_services.ground.auth import Scope
 from neon_services.local import services
 from neon_services.local.processes import SCRIPTS
-from tests.manual import documented
-from tests.manual.shell import Shell
+from tests.harness.manual import documented
+from tests.harness.manual.shell import Shell
+from tests.harness.waiting import wait_until
 from tests.support.control_plane_support import restart, running_whole
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

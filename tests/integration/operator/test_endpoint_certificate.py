@@ -10,7 +10,7 @@ from typing import Any
 
 from cryptography.x509 import Certificate, load_pem_x509_certificate
 
-from tests.credentials import Authority
+from tests.harness.credentials import Authority
 
 ROOT = Path(__file__).resolve().parents[3]
 

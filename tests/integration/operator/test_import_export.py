@@ -10,11 +10,11 @@ import pytest
 
 from neon_services.local.processes import AS_USER, SCRIPTS, make_directory
 from neon_services.protocols.follow import SOURCE_GRANT
-from tests.manual import documented
-from tests.manual.shell import Shell
+from tests.harness.manual import documented
+from tests.harness.manual.shell import Shell
+from tests.harness.waiting import wait_until
 from tests.support.compute_fixture import Database, generate_english_locale, run, running_stock
 from tests.support.control_plane_support import Project, running_whole
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

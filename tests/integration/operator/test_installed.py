@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.manual import documented
-from tests.manual.shell import Shell
+from tests.harness.manual import documented
+from tests.harness.manual.shell import Shell
 from tests.releases import REPOSITORY
 from tests.support.https_support import PACKAGES
 from tests.support.local_support import execute

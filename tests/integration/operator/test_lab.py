@@ -19,7 +19,7 @@ from debian_images.shell import UserError
 from lab import preflight
 from lab.labs import RUN
 from lab.processes import CGROUPS
-from tests.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.lab, pytest.mark.quick]
 ROOT = Path(__file__).resolve().parents[3]

@@ -16,12 +16,12 @@ import pytest
 from neon_services.local.processes import SCRIPTS, find_marked, give_to_services, kill
 from neon_services.local.services import http, installed_majors
 from neon_services.local.state import read_state
-from tests.manual import REPOSITORY, documented
-from tests.manual.shell import Shell
+from tests.harness.manual import REPOSITORY, documented
+from tests.harness.manual.shell import Shell
+from tests.harness.waiting import wait_until
 from tests.support.cluster import titled
 from tests.support.local_support import Local, execute
 from tests.support.local_support import local as local
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -8,12 +8,12 @@ import pytest
 
 from neon_services.ground.auth import KeyRing, Scope
 from neon_services.local.certificates import Authority
-from tests.manual import REPOSITORY, documented
-from tests.manual.shell import Shell
+from tests.harness.manual import REPOSITORY, documented
+from tests.harness.manual.shell import Shell
+from tests.harness.waiting import wait_until
 from tests.simulation.planted import PLANTED
 from tests.support.cluster import free_port, http, temporary_cluster
 from tests.support.membership_support import write_row
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

@@ -18,12 +18,12 @@ import pytest
 
 from neon_services.local.processes import SCRIPTS, find_marked
 from neon_services.local.services import http
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.support import full_disk
 from tests.support.cluster import free_port, titled
 from tests.support.local_support import execute
 from tests.support.local_support import local as local
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 PASSWORD = "p@ss:\\ wo\u0308rd\u00a0"  # SASLprep changes its last two parts

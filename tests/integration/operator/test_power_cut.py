@@ -13,9 +13,9 @@ import time
 import pytest
 
 from neon_services.local.processes import end_leftovers
-from tests import seeds
+from tests.harness import seeds
+from tests.harness.waiting import wait_until
 from tests.support.local_support import Local, execute, local  # noqa: F401 - a fixture
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

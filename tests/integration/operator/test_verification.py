@@ -6,12 +6,12 @@ import urllib.error
 
 import pytest
 
-from tests.manual import documented
+from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.support.api_support import ApiProject
 from tests.support.backup_support import admin_shell
 from tests.support.failover_support import metric
 from tests.support.planted import WRONG_SUFFIX, planted
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster, pytest.mark.long]
 

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from neon_services.ground.ids import TimelineId
+from tests.harness.waiting import wait_until
 from tests.support.cluster import Cluster, Compute
 from tests.support.compute_fixture import SOURCE_SQL, Database, run, running_stock
 from tests.support.pageserver_support import put
-from tests.waiting import wait_until
 
 
 def backup(old: Database) -> "subprocess.Popen[bytes]":

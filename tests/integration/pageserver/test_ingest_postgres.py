@@ -26,8 +26,8 @@ from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.decoder import WalDecodeError, WalDecoder
 from neon_services.wal.redo import RedoPool
 from neon_services.wal.redo_helper import RedoHelper
+from tests.integration.pageserver.ingest_compare import ManagerOfRelation, compare_slru, compare_with_disk
 from tests.support.exported import unpack
-from tests.support.ingest_compare import ManagerOfRelation, compare_slru, compare_with_disk
 from tests.support.memory_timeline import import_stopped_cluster, in_memory_timeline
 from tests.support.real_postgres import PG_BIN, PG_MAJOR, RealPostgres, give_to_postgres
 

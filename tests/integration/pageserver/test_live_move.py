@@ -10,8 +10,8 @@ import pytest
 
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local import services
+from tests.harness.waiting import wait_until
 from tests.support.cluster import Cluster, Compute, free_port, http
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 

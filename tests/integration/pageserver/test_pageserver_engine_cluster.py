@@ -10,7 +10,7 @@ import pytest
 
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
-from tests import seeds
+from tests.harness import seeds
 from tests.support.cluster import Cluster, http, running_cluster, wait_until
 from tests.support.real_postgres import give_to_postgres
 from tests.support.workload import AcknowledgedWriter, Load, check_pgbench_invariants, dump

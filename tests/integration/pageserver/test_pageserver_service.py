@@ -29,7 +29,7 @@ from neon_services.protocols import pagestream, pgclient, pgwire
 from neon_services.protocols.pagestream import Request
 from neon_services.wal import framing
 from neon_services.wal.control_data import ControlFile, DBState
-from tests.credentials import TokenKey
+from tests.harness.credentials import TokenKey
 from tests.support.client_messages import encode_request
 from tests.support.real_postgres import PG_BIN, PG_MAJOR, give_to_postgres
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard

@@ -14,8 +14,8 @@ from neon_services.ground.postgres_majors import MAJORS
 from neon_services.local.services import POSTGRES
 from neon_services.wal.redo import RedoHelper, RedoPool
 from neon_services.wal.redo_frames import encode_requests
-from tests import seeds
 from tests.fuzz.conftest import REPOSITORY
+from tests.harness import seeds
 from tests.support.redo_histories import FSM_FORK, VM_FORK
 from tests.support.redo_verification import Verification, make_cluster
 from tests.unit.wal.stock_postgres import stock_postgres

@@ -20,9 +20,9 @@ from neon_services.ground.lsn import LONG_PAGE_HEADER, WAL_SEGMENT_SIZE
 from neon_services.wal import framing, redo, redo_helper
 from neon_services.wal.decoder import REF_FPI, REF_WILL_INIT, WalDecoder
 from neon_services.wal.redo import RedoHelper, RedoPool, RedoRequest, RedoResult, RedoStatus, TenantPools
+from tests.harness.waiting import eventually, is_running
 from tests.support.wal_end import find_end_of_wal
 from tests.unit.wal.stock_postgres import bin_dir, stock_postgres
-from tests.waiting import eventually, is_running
 
 BUILT = Path(__file__).parents[3] / "build" / "lib"
 pytestmark = pytest.mark.postgres

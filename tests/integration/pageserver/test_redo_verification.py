@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from neon_services.ground.postgres_majors import MAJORS
-from tests import seeds
+from tests.harness import seeds
 from tests.support.redo_verification import make_cluster, verify_cluster
 from tests.unit.wal.stock_postgres import bin_dir, stock_postgres
 

@@ -20,8 +20,8 @@ from neon_services.protocols.broker_client import BrokerError
 from neon_services.protocols.pgserver import PgServer, ServerConnection
 from neon_services.protocols.replication_stream import Keepalive, XLogData, parse_receiver_message
 from neon_services.wal import framing
+from tests.harness.waiting import eventually
 from tests.support.real_postgres import PG_MAJOR
-from tests.waiting import eventually
 
 pytestmark = [pytest.mark.postgres, pytest.mark.asyncio(loop_scope="module")]
 

@@ -15,7 +15,8 @@ import pytest
 
 from neon_services.ground.tls import client_context
 from neon_services.protocols import pgwire
-from tests.manual import example_files
+from tests.harness.manual import example_files
+from tests.harness.waiting import wait_until
 from tests.support.cluster import free_port
 from tests.support.https_support import connection_string
 from tests.support.proxy_support import (
@@ -28,7 +29,6 @@ from tests.support.proxy_support import (
     another_proxy,
     running_front,
 )
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

@@ -17,6 +17,7 @@ import pytest
 
 from neon_services.ground.tls import client_context
 from neon_services.protocols import pgwire
+from tests.harness.waiting import wait_until
 from tests.support.cluster import free_port
 from tests.support.link_proxy import LinkProxy, Way
 from tests.support.proxy_support import (
@@ -31,7 +32,6 @@ from tests.support.proxy_support import (
     running_front,
 )
 from tests.support.wire import Wire
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

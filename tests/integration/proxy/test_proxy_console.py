@@ -8,12 +8,12 @@ from aiohttp.web import Application
 from neon_services.protocols import pgwire
 from neon_services.proxy.https.api_forward import ApiPassing
 from neon_services.proxy.https.sql_http import STREAM_TYPE
+from tests.harness.waiting import until
 from tests.support.https_support import connection_string
 from tests.support.https_support import front as front
 from tests.support.https_support import sql as sql
 from tests.support.https_support import web as web
 from tests.support.proxy_support import ZONE
-from tests.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

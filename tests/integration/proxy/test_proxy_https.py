@@ -13,6 +13,7 @@ import pytest
 from neon_services.ground.tls import client_context
 from neon_services.protocols import pgwire
 from neon_services.proxy.https.preauth_limit import LARGE_AT_ONCE
+from tests.harness.waiting import until
 from tests.support.cluster import free_port
 from tests.support.https_support import Sql, connection_string
 from tests.support.https_support import front as front
@@ -29,7 +30,6 @@ from tests.support.proxy_support import (
     Front,
     another_proxy,
 )
-from tests.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

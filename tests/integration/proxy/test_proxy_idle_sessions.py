@@ -14,9 +14,9 @@ import pytest
 
 from neon_services.ground.auth import Scope
 from neon_services.local import services
+from tests.harness.waiting import wait_until
 from tests.support.cluster import free_port
 from tests.support.control_plane_support import LikeLocal, Project
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster(kind=LikeLocal)]
 

@@ -13,12 +13,12 @@ import pytest
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local import services
 from neon_services.local.processes import AS_USER, SCRIPTS
-from tests.manual import documented
-from tests.manual.shell import Shell
+from tests.harness.manual import documented
+from tests.harness.manual.shell import Shell
+from tests.harness.waiting import wait_until
 from tests.releases import RELEASES, released_python
 from tests.support.control_plane_support import Project, running_whole
 from tests.support.mirror_support import PATIENCE_S, Mirrored, mirrored, newest_manifest, start_mirror, stored
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.cluster, pytest.mark.own_cluster]
 

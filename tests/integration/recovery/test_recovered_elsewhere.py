@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from neon_services.ground.process import EXIT_TAKEN_OVER
-from tests.s3_store import Store, running_store
-from tests.support.epoch_support import services
+from tests.harness.s3_store import Store, running_store
+from tests.integration.recovery.epoch_support import services
 
 pytestmark = pytest.mark.cluster
 

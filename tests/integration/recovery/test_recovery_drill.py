@@ -16,7 +16,7 @@ from neon_services.ground.net import parse_host_port
 from neon_services.local import recovery_drill
 from neon_services.local.processes import AS_USER, LIBRARIES
 from neon_services.pageserver.tenants.manager import ACTIVE_TIMEOUT_S
-from tests.s3_store import ENVIRONMENT, running_store
+from tests.harness.s3_store import ENVIRONMENT, running_store
 from tests.support.cluster import Cluster, http, temporary_cluster, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

@@ -13,8 +13,8 @@ import pytest
 from neon_services.local.processes import LIBRARIES, SCRIPTS
 from neon_services.local.services import http
 from neon_services.local.state import PORTS
-from tests.extensions.samples import SAMPLES
-from tests.ports import free_port
+from tests.harness.ports import free_port
+from tests.oracles.extensions.samples import SAMPLES
 from tests.releases import RELEASES, released_python
 from tests.support.api_support import OWNER, ApiProject, now
 from tests.support.local_support import local as local

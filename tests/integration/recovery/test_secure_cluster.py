@@ -12,7 +12,7 @@ import pytest
 
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.local.tokens import Tokens
-from tests.credentials import Authority, TokenKey
+from tests.harness.credentials import Authority, TokenKey
 from tests.support.cluster import USER, Cluster, Compute, free_port, http, make_directory, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]

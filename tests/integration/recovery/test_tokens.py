@@ -17,7 +17,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.local import services
 from neon_services.local.processes import Process, write_private
 from neon_services.protocols import pgclient
-from tests.credentials import TokenKey
+from tests.harness.credentials import TokenKey
 from tests.support.cluster import descendants, http
 from tests.support.control_plane_support import Project, Whole, running_whole
 

@@ -7,9 +7,9 @@ import urllib.error
 import psycopg
 import pytest
 
-from tests import seeds
-from tests.differential import row_history
-from tests.manual import documented
+from tests.harness import seeds
+from tests.harness.manual import documented
+from tests.oracles.differential import row_history
 from tests.support.row_history import ask, commit, position
 from tests.support.stock_server import StockServer
 

@@ -6,8 +6,8 @@ import psycopg
 import pytest
 
 from neon_services.local.services import http
+from tests.harness.waiting import wait_until
 from tests.support.control_plane_support import ended_operation
-from tests.waiting import wait_until
 
 _EMAIL = {"database_name": "neondb", "schema_name": "public", "table_name": "t", "column_name": "email"}
 _RULES = [_EMAIL | {"masking_function": "NULL"}, dict.fromkeys(_EMAIL, "*") | {"keep": True}]

@@ -7,10 +7,10 @@ import psycopg
 import pytest
 
 from neon_services.local.services import http
-from tests import seeds
-from tests.differential.undo import histories
+from tests.harness import seeds
+from tests.harness.waiting import wait_until
+from tests.oracles.differential.undo import histories
 from tests.support.row_history import MODES, ask, commit, position, undo
-from tests.waiting import wait_until
 
 _USERS = """create table users (id int primary key, plan text, logins int default 0, stamp int default 0);
 insert into users select g, 'plan ' || g % 3 from generate_series(1, 3000) g"""

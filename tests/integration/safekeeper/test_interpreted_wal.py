@@ -19,10 +19,10 @@ from neon_services.protocols.interpreted_options import BINCODE, PROTOBUF, Inter
 from neon_services.protocols.pgwire import ServerError
 from neon_services.protocols.sharding import ShardIdentity
 from neon_services.wal.redo import RedoPool
-from tests import seeds
+from tests.harness import seeds
+from tests.integration.safekeeper.interpreted_oracle import Ingested, compare_metadata, compare_values
 from tests.support.client_messages import format_protocol_options
 from tests.support.cluster import http
-from tests.support.interpreted_oracle import Ingested, compare_metadata, compare_values
 from tests.support.interpreted_support import RealWal, Receiver, make_real_wal, signature
 from tests.support.real_postgres import PG_BIN, PG_MAJOR
 from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, dead, new_ttid, running_fleet, until

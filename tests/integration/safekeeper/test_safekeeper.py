@@ -24,10 +24,10 @@ from neon_services.protocols.safekeeper_messages import (
     ProposerGreeting,
     VoteRequest,
 )
+from tests.integration.safekeeper.scripted_wal import START, error_of, proposer
 from tests.support.client_messages import pack_hot_standby_feedback
 from tests.support.cluster import http
 from tests.support.safekeeper_support import Fleet, dead, new_ttid, read_stream, running_fleet
-from tests.support.scripted_wal import START, error_of, proposer
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 pytestmark = [pytest.mark.cluster, pytest.mark.smoke]

@@ -19,12 +19,12 @@ from neon_services.ground.lsn import format_lsn
 from neon_services.protocols import pgclient, pgwire
 from neon_services.protocols.replication_stream import XLogData, parse_sender_message
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP, MembershipConfiguration, ProposerGreeting
-from tests.credentials import TokenKey
+from tests.harness.credentials import TokenKey
+from tests.integration.safekeeper.secure_support import SecureFleet, secure_fleet
 from tests.support.cluster import http
 from tests.support.declared_scopes import SAFEKEEPER_NEEDS, document
 from tests.support.membership_support import SEGMENT, START, create, members, proposer
 from tests.support.safekeeper_support import dead, new_ttid, until
-from tests.support.secure_support import SecureFleet, secure_fleet
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, format_lsn, parse_lsn
-from tests import seeds
+from tests.harness import seeds
+from tests.integration.safekeeper.scripted_wal import START, proposer
 from tests.support.safekeeper_support import Fleet, dead, new_ttid, read_stream, running_fleet
-from tests.support.scripted_wal import START, proposer
 from tests.unit.safekeeper.walmaker import WalMaker
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.quick]

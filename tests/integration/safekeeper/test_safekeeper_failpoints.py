@@ -13,6 +13,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.replication_stream import Keepalive, XLogData, parse_sender_message
+from tests.harness.waiting import until
 from tests.support.cluster import http
 from tests.support.failpoints import configure, failpoint
 from tests.support.membership_support import present, pull, refusal
@@ -27,7 +28,6 @@ from tests.support.offload_support import (
 )
 from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, dead, new_ttid, read_stream, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
-from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 SEGMENT = 1 << 20

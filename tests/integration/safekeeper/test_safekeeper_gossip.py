@@ -11,10 +11,10 @@ from neon_services.protocols import broker_messages as bm
 from neon_services.protocols.broker_client import BrokerClient, BrokerError
 from neon_services.protocols.feedback import PageserverFeedback
 from neon_services.protocols.replication_stream import pack_pageserver_feedback
+from tests.harness.waiting import eventually
+from tests.integration.safekeeper.scripted_wal import START, proposer
 from tests.support.safekeeper_support import Fleet, dead, new_ttid, read_stream, running_fleet, until
-from tests.support.scripted_wal import START, proposer
 from tests.unit.safekeeper.walmaker import WalMaker
-from tests.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 

@@ -6,9 +6,9 @@ import pytest
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, format_lsn
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration, ProposerGreeting
+from tests.integration.safekeeper.scripted_wal import START, error_of, members_of, proposer
 from tests.support.cluster import http
 from tests.support.safekeeper_support import Fleet, dead, new_ttid, read_stream, running_fleet
-from tests.support.scripted_wal import START, error_of, members_of, proposer
 from tests.unit.safekeeper.walmaker import PG_VERSION, WalMaker
 
 pytestmark = pytest.mark.cluster

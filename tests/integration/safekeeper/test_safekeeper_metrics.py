@@ -10,12 +10,12 @@ from aiohttp.test_utils import make_mocked_request
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP
 from neon_services.safekeeper.diagnostics.metrics_cache import MetricsCache
+from tests.harness.waiting import eventually, until, wait_until
 from tests.support.cluster import http
 from tests.support.membership_support import create, refusal, scrape
 from tests.support.offload_support import options, pageserver_has_everything, proposer
 from tests.support.safekeeper_support import Fleet, ScriptedProposer, new_ttid, read_stream, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
-from tests.waiting import eventually, until, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 SEGMENT = 1 << 20

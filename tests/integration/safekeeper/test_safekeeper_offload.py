@@ -11,7 +11,8 @@ import pytest
 from neon_services.ground.errors import NeonError
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, segment_file_name
-from tests import seeds
+from tests.harness import seeds
+from tests.harness.waiting import eventually
 from tests.support.cluster import http
 from tests.support.offload_support import (
     SEGMENT,
@@ -30,7 +31,6 @@ from tests.support.safekeeper_support import (
     until,
 )
 from tests.unit.safekeeper.walmaker import WalMaker
-from tests.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 START = Lsn(SEGMENT + 0x2028)

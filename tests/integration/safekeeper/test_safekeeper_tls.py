@@ -20,11 +20,11 @@ from neon_services.ground.tls import ClientTls, SslMode
 from neon_services.protocols import broker_messages as bm
 from neon_services.protocols.broker_client import RETRY_INTERVAL_S, BrokerClient, BrokerError
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration
-from tests.credentials import Authority
+from tests.harness.credentials import Authority
+from tests.integration.safekeeper.secure_support import SecureFleet, SecureNode, secure_fleet
 from tests.support.cluster import LIBRARIES, http
 from tests.support.membership_support import SEGMENT, START, create, members, present, proposer, pull, refusal
 from tests.support.safekeeper_support import Node, new_ttid, read_stream, until
-from tests.support.secure_support import SecureFleet, SecureNode, secure_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]

@@ -19,7 +19,7 @@ import pytest
 
 from neon_services.ground import cores
 from neon_services.ground.ids import TimelineId
-from tests import profile, seeds
+from tests.harness import profile, seeds
 from tests.support.cluster import Cluster, Compute, temporary_cluster, wait_until
 from tests.support.histories import Clients
 from tests.support.link_proxy import LinkProxy, Way, proxies

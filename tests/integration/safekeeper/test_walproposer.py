@@ -15,8 +15,8 @@ from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.protocols.feedback import PageserverFeedback
 from neon_services.protocols.safekeeper_messages import HotStandbyFeedback, MembershipConfiguration, SafekeeperId
 from neon_services.wal.framing import build_record
+from tests.harness.waiting import eventually
 from tests.support.walproposer_support import MemorySafekeeper, PlainPostgres, WalProposerProcess
-from tests.waiting import eventually
 
 pytestmark = [pytest.mark.postgres, pytest.mark.quick]
 PG_MAJOR = max((int(p.name) for p in Path("/usr/lib/postgresql").glob("*") if (p / "bin" / "postgres").exists()), default=0)

@@ -8,11 +8,11 @@ import psycopg
 import pytest
 
 from neon_services.ground.lsn import Lsn, parse_lsn
+from tests.harness.waiting import eventually, until
 from tests.releases import RELEASES, released_python, released_tree
 from tests.support.link_proxy import Way, proxies
 from tests.support.walproposer_world import World
 from tests.support.walproposer_world import world as world
-from tests.waiting import eventually, until
 
 pytestmark = [pytest.mark.long, pytest.mark.postgres, pytest.mark.cluster]
 COMMITS = 8

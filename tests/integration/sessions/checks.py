@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 
 from neon_services.protocols.pgwire import message, query
+from tests.harness.waiting import wait_until
 from tests.support.freezing import frozen
 from tests.support.wire import EXECUTE, SYNC, Wire, bind, close, parse, run
-from tests.waiting import wait_until
 
 #: Its transactions are short, so the drain does not wait for a calm moment.
 UNTIL_DRAIN = (

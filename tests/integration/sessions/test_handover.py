@@ -12,8 +12,8 @@ from neon_services.admin.cluster import Cluster
 from neon_services.admin.placement import switch_over
 from neon_services.ground.errors import NeonError
 from neon_services.ground.net import parse_endpoint
+from tests.harness.waiting import wait_until
 from tests.support.wire import SYNC, parse, run
-from tests.waiting import wait_until
 
 
 @pytest.mark.parametrize("event", ["restart", "switch_over", "drain_host"])

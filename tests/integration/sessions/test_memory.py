@@ -8,9 +8,9 @@ from contextlib import contextmanager
 import pytest
 
 from neon_services.local.processes import descendants
+from tests.harness.waiting import is_running, wait_until
 from tests.support.cluster import titled
 from tests.support.memory_cgroup import limited
-from tests.waiting import is_running, wait_until
 
 _OUT_OF_MEMORY = ("E", "53200")
 _LIMIT_MB = 600

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.differential.kept_sessions import PLANNED_CASES, compare
 from tests.integration.compute.support import built_with
 from tests.integration.sessions import checks
+from tests.oracles.differential.kept_sessions import PLANNED_CASES, compare
 
 #: By name: the case or check that finds it, the file, and a text with its replacement, in which ON says whether the bug is.
 _BUGS = {

@@ -8,10 +8,10 @@ import psycopg
 import pytest
 
 from neon_services.protocols.pgwire import query
+from tests.harness.waiting import wait_until
 from tests.integration.sessions import checks
 from tests.support.kept_sessions import Keeping
 from tests.support.wire import FLUSH, SYNC, describe, parse, run
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.quick
 

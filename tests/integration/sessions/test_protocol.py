@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from neon_services.protocols.pgwire import message, query
-from tests import seeds
+from tests.harness import seeds
+from tests.harness.waiting import wait_until
 from tests.integration.sessions import checks
 from tests.support.wire import EXECUTE, FLUSH, SYNC, Wire, bind, parse, run
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.quick
 

@@ -9,8 +9,8 @@ import pytest
 
 from neon_services.local.services import wait_ready
 from neon_services.protocols.pgwire import query
+from tests.harness.waiting import wait_until
 from tests.support.kept_sessions import Keeping
-from tests.waiting import wait_until
 
 GOODBYE = [("E", "57P01"), ("", b"")]
 SLEEPING = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"

@@ -5,12 +5,12 @@ from functools import partial
 import psycopg
 import pytest
 
-from tests import seeds
-from tests.differential.kept_sessions import CASES, PLANNED_CASES, at_random, compare
+from tests.harness import seeds
+from tests.harness.waiting import wait_until
 from tests.integration.sessions import checks
+from tests.oracles.differential.kept_sessions import CASES, PLANNED_CASES, at_random, compare
 from tests.support.kept_sessions import Keeping
 from tests.support.wire import SYNC
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.quick
 

@@ -14,9 +14,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster, Failed, say
 from tests.stories.drivers import JDBC, Clientele
-from tests.waiting import wait_until
 
 _HERE = Path(__file__).parent
 _WORKERS = 2

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509 import load_pem_x509_certificates
 
-from tests.credentials import Authority
+from tests.harness.credentials import Authority
 
 NAMES = ["*.db.test", "db.test", "192.0.2.1"]
 

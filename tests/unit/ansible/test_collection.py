@@ -11,7 +11,7 @@ import pytest
 import yaml
 from ansible.module_utils.common.arg_spec import ArgumentSpecValidator
 
-from tests.manual import commands, documented
+from tests.harness.manual import commands, documented
 from tests.support.terminal import converse
 from tests.unit.ansible.conftest import ROOT, encoded
 

@@ -12,8 +12,8 @@ import pytest
 
 from neon_services.ground.http import make_application, serve
 from neon_services.proxy.floating import ConnectionLists
-from tests.ports import free_port
-from tests.waiting import until
+from tests.harness.ports import free_port
+from tests.harness.waiting import until
 
 PEERS = {"two": ["2001:db8::2", "192.0.2.2"], "192.0.2.3": ["192.0.2.3"]}
 

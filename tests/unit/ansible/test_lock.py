@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import free_port
+from tests.harness.ports import free_port
+from tests.harness.waiting import wait_until
 from tests.unit.ansible.conftest import ROOT
-from tests.waiting import wait_until
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.manual import documented
+from tests.harness.manual import documented
 from tests.unit.ansible.conftest import ROOT, encoded
 
 KEY = "1" * 64

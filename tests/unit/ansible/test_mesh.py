@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 NETWORK = "10.213.0.0/16"
 KEY, OTHER_KEY = f"{'K2' * 21}K=", f"{'K3' * 21}K="

@@ -15,7 +15,7 @@ from ansible.template import Templar, trust_as_template
 from neon_services.ground.remote_storage import S3Storage
 from neon_services.local.certificates import Authority
 from neon_services.storage_scrubber.probe import Unfit, probe
-from tests.s3_store import running_store, slow_bucket
+from tests.harness.s3_store import running_store, slow_bucket
 from tests.unit.ansible.conftest import ROOT
 
 

@@ -22,7 +22,7 @@ import yaml
 from ansible.module_utils.common.arg_spec import ArgumentSpecValidator
 
 from neon_services.local.certificates import Authority
-from tests.s3_store import Store, running_store
+from tests.harness.s3_store import Store, running_store
 from tests.unit.ansible.conftest import ROOT
 
 Load = Callable[[str], ModuleType]

@@ -5,7 +5,7 @@ import subprocess
 import pytest
 from ansible.parsing.vault import VaultLib, VaultSecret
 
-from tests.credentials import Authority
+from tests.harness.credentials import Authority
 
 ZONE = "db.test"
 VAULT = VaultLib([("default", VaultSecret(b"password"))])

@@ -13,7 +13,7 @@ from neon_services.compute.datadir.block_map import PAGE_ROW, SIZE_ROW, MapIdent
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import Lsn
-from tests import seeds
+from tests.harness import seeds
 
 IDENTITY = MapIdentity(42, Lsn(0x169AD58), TenantTimelineId(TenantId(b"t" * 16), TimelineId(b"l" * 16)))
 MASK = 0xFFFF_FFFF

@@ -11,7 +11,7 @@ import pytest
 
 from neon_services.compute.node import hang_watch
 from neon_services.compute_host.hangs import Stillness, read_proc
-from tests.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 
 def test_only_a_process_that_neither_runs_nor_is_ready_to_stands_still():

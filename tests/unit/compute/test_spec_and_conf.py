@@ -25,7 +25,7 @@ from neon_services.compute.tokens import TokenError, TokenVerifier
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.tls import ClientTls, SslMode
 from neon_services.walproposer.config import parse_conninfo_options
-from tests.credentials import Authority
+from tests.harness.credentials import Authority
 
 LIBRARY = Path("/usr/lib/neon/pg15/neon.so")
 

@@ -12,7 +12,7 @@ from neon_services.compute_agent.directory import Directory, Trash
 from neon_services.compute_agent.parking import PARKED, Parking
 from neon_services.compute_agent.sizing import Machine
 from neon_services.compute_host.writeback import WritebackWatch
-from tests.waiting import until
+from tests.harness.waiting import until
 
 LARGE = Machine(64, 256 << 30)
 

@@ -1,7 +1,7 @@
 import asyncio
 
 from neon_services.ground.admission import Admission
-from tests.waiting import eventually
+from tests.harness.waiting import eventually
 
 
 async def test_work_waits_in_order_unless_it_is_hurried_or_cancelled():

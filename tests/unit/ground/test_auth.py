@@ -28,7 +28,7 @@ from neon_services.ground.auth import (
 )
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.ids import TenantId
-from tests.credentials import TokenKey
+from tests.harness.credentials import TokenKey
 
 TENANT = TenantId.parse("0123456789abcdef0123456789abcdef")
 KEY = TokenKey()

@@ -19,7 +19,7 @@ from neon_services.ground import disk_watch
 from neon_services.ground.disk_gate import serve_from_disk
 from neon_services.ground.disk_watch import DiskWatch
 from neon_services.ground.http import make_application
-from tests.waiting import until, wait_until
+from tests.harness.waiting import until, wait_until
 
 PERIOD_S = 0.02
 

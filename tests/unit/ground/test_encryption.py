@@ -18,7 +18,7 @@ from neon_services.ground.storage.cipher import CHUNK_BYTES, STORED_BYTES, NotAu
 from neon_services.ground.storage.encrypted import EncryptedStorage
 from neon_services.ground.storage.keyring import Keyring
 from neon_services.ground.storage.root_keys import KeyUnavailable, RootKeys
-from tests.s3_store import slow_bucket
+from tests.harness.s3_store import slow_bucket
 
 A, B = "a" * 32, "b" * 32
 KEY = f"tenants/{A}/layer"

@@ -16,8 +16,8 @@ from neon_services.ground import cluster_epoch
 from neon_services.ground.cluster_epoch import check_at_start, wait_for_end
 from neon_services.ground.errors import ClusterTakenOver
 from neon_services.ground.remote_storage import LocalFsStorage, ObjectDiffers, ObjectNotFound, RemoteStorageError, S3Storage
-from tests.s3_store import ENVIRONMENT, Store, running_store
-from tests.waiting import eventually
+from tests.harness.s3_store import ENVIRONMENT, Store, running_store
+from tests.harness.waiting import eventually
 
 
 @pytest.fixture

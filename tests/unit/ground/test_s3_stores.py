@@ -13,8 +13,8 @@ import pytest
 from neon_services.ground import s3_credentials
 from neon_services.ground.remote_storage import RemoteStorageError, S3Storage
 from neon_services.local.certificates import Authority
-from tests.s3_store import ENVIRONMENT, Upload, running_store, slow_bucket
-from tests.waiting import eventually
+from tests.harness.s3_store import ENVIRONMENT, Upload, running_store, slow_bucket
+from tests.harness.waiting import eventually
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageError
-from tests.s3_store import slow_bucket
+from tests.harness.s3_store import slow_bucket
 
 CONTENT = random.Random(1).randbytes(9 << 20)
 

@@ -8,7 +8,7 @@ import pytest
 
 from debian_images.shell import UserError
 from lab.hosts import BootFailed, Host
-from tests.manual import REPOSITORY
+from tests.harness.manual import REPOSITORY
 
 
 @pytest.fixture

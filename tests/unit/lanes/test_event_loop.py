@@ -22,8 +22,8 @@ from neon_services.lanes.event_loop import Lane, LaneEventLoop
 from neon_services.lanes.structures import CProposerLane, CProposerMember, function_address, library
 from neon_services.protocols import pgclient
 from neon_services.protocols.pgframe import FrameConnection
-from tests.credentials import Authority
-from tests.waiting import eventually
+from tests.harness.credentials import Authority
+from tests.harness.waiting import eventually
 
 
 def run(scenario: Coroutine[Any, Any, None]) -> None:

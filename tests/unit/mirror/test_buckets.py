@@ -6,7 +6,7 @@ from neon_services.ground.errors import ConfigError
 from neon_services.ground.remote_storage import LocalFsStorage, open_remote_storage
 from neon_services.ground.storage.filling import Filling, refuse_incomplete, write_filling
 from neon_services.mirror.main import main
-from tests.s3_store import running_store
+from tests.harness.s3_store import running_store
 
 
 async def test_a_profile_chooses_the_keys(tmp_path, monkeypatch):

@@ -14,7 +14,7 @@ from neon_services.mirror.restore import choose_point, restore, verify
 from neon_services.mirror.site import Site
 from neon_services.mirror.store import Store, point_key
 from neon_services.storage_scrubber.keys import main as neon_keys
-from tests.waiting import eventually
+from tests.harness.waiting import eventually
 
 
 class Scene:

@@ -10,7 +10,7 @@ from neon_services.mirror.wal import WalCopy
 from neon_services.safekeeper.offload import presence
 from neon_services.safekeeper.offload.partial_backup import collect_garbage, send_partial
 from neon_services.safekeeper.offload.wal_backup import upload_segment
-from tests.s3_store import slow_bucket
+from tests.harness.s3_store import slow_bucket
 from tests.unit.safekeeper.offload.support import SEGMENT, START, World
 from tests.unit.safekeeper.timeline_support import TTID
 

@@ -27,7 +27,7 @@ from neon_services.pageserver.location_config import (
 from neon_services.pageserver.main import main
 from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.settings import load_settings
-from tests.credentials import TokenKey
+from tests.harness.credentials import TokenKey
 
 GOOD = "remote_storage = { local_path = '../remote' }\ncontrol_plane_emergency_mode = true\n"
 

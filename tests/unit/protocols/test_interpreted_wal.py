@@ -21,7 +21,7 @@ from neon_services.protocols.interpreted_options import (
 from neon_services.protocols.page_keys import RelTag, relation_block
 from neon_services.protocols.replication_stream import InterpretedWal, Keepalive, XLogData, parse_sender_message
 from neon_services.protocols.sharding import ShardIdentity, hash_combine, murmurhash32
-from tests import seeds
+from tests.harness import seeds
 from tests.support import interpreted_codec as interpreted_wal
 from tests.support.client_messages import format_protocol_options, parse_interpreted_message
 from tests.support.interpreted_codec import InterpretedRecord, InterpretedRecords, InterpretedValue, decode, encode

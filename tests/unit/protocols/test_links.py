@@ -7,8 +7,8 @@ import pytest
 from neon_services.ground.http import make_application, serve
 from neon_services.protocols import links
 from neon_services.protocols.links import Link, LinkWatch, Question
-from tests.ports import free_port
-from tests.waiting import eventually
+from tests.harness.ports import free_port
+from tests.harness.waiting import eventually
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ import socket
 import pytest
 
 from neon_services.proxy.accepting import clients, ignore_new_clients
-from tests.waiting import is_ready
+from tests.harness.waiting import is_ready
 
 _NOBODY = 65534
 

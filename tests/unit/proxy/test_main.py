@@ -10,7 +10,7 @@ from neon_services.proxy.control_plane import TOKEN_VARIABLE
 from neon_services.proxy.limits import Rate
 from neon_services.proxy.main import main, make_parser, read_config
 from neon_services.proxy.server import ProxyConfig
-from tests.credentials import Authority
+from tests.harness.credentials import Authority
 
 NEEDED = ["--zone", "db.test", "--tls-key", "k", "--tls-cert", "c"]
 

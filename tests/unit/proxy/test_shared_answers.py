@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from neon_services.proxy.shared_answers import SharedAnswers, Unanswered
-from tests.waiting import eventually
+from tests.harness.waiting import eventually
 
 
 class World:

@@ -20,9 +20,9 @@ from neon_services.proxy import shared_answers
 from neon_services.proxy.control_plane import FRESH_S, USABLE_S, ControlPlane
 from neon_services.proxy.naming import Target
 from neon_services.proxy.refusals import Refusal
-from tests.s3_store import slow_bucket
+from tests.harness.s3_store import slow_bucket
+from tests.harness.waiting import eventually
 from tests.unit.control_plane.support import fill
-from tests.waiting import eventually
 
 TARGET, CLIENT = Target("e"), "192.0.2.1"
 

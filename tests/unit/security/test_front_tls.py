@@ -11,7 +11,7 @@ import pytest
 
 from neon_services.ground.tls import ServerTls, client_context
 from neon_services.storage_broker.front import HTTP2_PREFACE_START, Front
-from tests.credentials import Authority
+from tests.harness.credentials import Authority
 from tests.support.cluster import wait_until
 
 Script = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]

@@ -15,7 +15,7 @@ from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.tls import ClientTls, ServerTls, SslMode
 from neon_services.protocols import pgclient, pgserver, pgwire
 from neon_services.protocols.pgserver import PgServer, ServerConnection
-from tests.credentials import Authority
+from tests.harness.credentials import Authority
 
 CHUNK, CHUNKS = 64 << 10, 1000
 SSL_REQUEST = struct.pack("!ii", 8, pgwire.SSL_REQUEST)

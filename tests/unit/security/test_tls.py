@@ -14,7 +14,7 @@ from prometheus_client import REGISTRY
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import json_response, make_application, serve, serve_tls
 from neon_services.ground.tls import ClientTls, ServerTls, SslMode, ca_bundle, client_context
-from tests.credentials import Authority
+from tests.harness.credentials import Authority
 
 
 async def serial_at(port: int, authority: Authority) -> int:

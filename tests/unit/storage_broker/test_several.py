@@ -10,8 +10,8 @@ from neon_services.pageserver.walreceiver import manager as walreceiver
 from neon_services.protocols import broker_messages as bm
 from neon_services.protocols.broker_client import broker_endpoints
 from neon_services.safekeeper.broker_loops import Announcements
+from tests.harness.waiting import eventually
 from tests.support.memory_timeline import in_memory_timeline
-from tests.waiting import eventually
 
 
 def test_one_url_or_several():

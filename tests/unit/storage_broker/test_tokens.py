@@ -11,7 +11,7 @@ from neon_services.ground.auth import NO_TOKEN, Scope, TokenSource
 from neon_services.protocols import broker_messages as bm
 from neon_services.protocols.broker_client import BrokerClient, BrokerError
 from neon_services.storage_broker.server import BrokerConfig, BrokerServer
-from tests.credentials import TokenKey
+from tests.harness.credentials import TokenKey
 from tests.unit.storage_broker.support import TTID, Subscription, info, wait_for_metric
 
 Call = Callable[[BrokerClient], Awaitable[Any]]

@@ -24,7 +24,7 @@ from neon_services.wal.meaning import meaning_of
 from neon_services.wal.raw_record import Record
 from neon_services.wal.record_kinds import STANDBY, XACT
 from neon_services.wal.scanner import WalScanner
-from tests import seeds
+from tests.harness import seeds
 from tests.support.wal_end import find_end_of_wal
 from tests.support.wal_oracle import OracleDecoder
 from tests.support.wal_oracle_record import LONG_RECORD

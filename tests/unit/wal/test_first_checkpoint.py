@@ -11,7 +11,7 @@ from neon_services.ground.lsn import WAL_SEGMENT_SIZE, XLOG_BLCKSZ, Lsn, page_he
 from neon_services.wal.control_data import CheckPoint, ControlFile, DBState
 from neon_services.wal.first_checkpoint import FirstCheckpoint, make_first_checkpoint, parse_previous_lsn
 from neon_services.wal.framing import parse_page_header, parse_record_header, record_crc
-from tests import seeds
+from tests.harness import seeds
 from tests.unit.wal.stopped_cluster import CONTROL
 
 

@@ -20,7 +20,7 @@ from neon_services.wal.interpret_visibility import cleared_bits
 from neon_services.wal.interpreted_encoding import encode_batch
 from neon_services.wal.record_kinds import HEAP, HEAP2, NEON, TABLESPACE, are_database_copies
 from neon_services.wal.records import RECORD_DTYPE
-from tests import seeds
+from tests.harness import seeds
 from tests.support.interpreted_codec import InterpretedRecord, InterpretedRecords, InterpretedValue, decode, encode
 from tests.support.wal_oracle import OracleDecoder
 from tests.unit.wal.wal_builder import MAJOR, WalBuilder

@@ -23,8 +23,8 @@ from neon_services.protocols.safekeeper_messages import (
 )
 from neon_services.walproposer import walproposer
 from neon_services.walproposer.walproposer import WalProposer
+from tests.harness.waiting import eventually
 from tests.unit.walproposer.proposer_harness import NEVER_MS, NO_FEEDBACK, RING, START, TERM, ProposerHarness, available, run
-from tests.waiting import eventually
 
 
 @pytest.fixture

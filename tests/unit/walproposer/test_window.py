@@ -11,8 +11,8 @@ from neon_services.protocols.safekeeper_messages import MAX_APPEND_BYTES
 from neon_services.walproposer.config import PIPELINE_AFTER_MS
 from neon_services.walproposer.walproposer import WalProposer
 from neon_services.walproposer.window import QUICK_S, WINDOW_BYTES, AppendWindow
+from tests.harness.waiting import eventually
 from tests.unit.walproposer.proposer_harness import START, ProposerHarness, run
-from tests.waiting import eventually
 
 
 def round_trips(window: AppendWindow, *times_s: float) -> list[bool]:

@@ -24,9 +24,9 @@ from neon_services.control_plane.state.model import Safekeeper, State
 from neon_services.ground.net import Endpoint
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageError
 from simulation.control_plane.process import add_api_key
+from tests.harness.waiting import eventually
 from tests.unit.control_plane.api.support import MINE
 from tests.unit.control_plane.api.support import services as services
-from tests.waiting import eventually
 
 
 @pytest.fixture

@@ -1,7 +1,5 @@
 """A major upgrade that fails leaves the branch as it was, and serving: the real control plane over the simulation's models."""
 
-import pytest
-
 from neon_services.control_plane.api import upgrade
 from neon_services.control_plane.nodes.upgrades import UpgradeWork
 from simulation.control_plane.nodes import ComputeHost, Refusal

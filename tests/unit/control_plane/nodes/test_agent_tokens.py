@@ -14,7 +14,7 @@ from neon_services.control_plane.nodes.heartbeats import NodeWatch
 from neon_services.control_plane.state.model import ComputeHost, State
 from neon_services.ground.auth import KeyRing, Scope
 from neon_services.ground.http import json_response, make_application
-from tests.credentials import TokenKey
+from tests.harness.credentials import TokenKey
 
 
 class _Agent:

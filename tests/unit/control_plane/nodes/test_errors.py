@@ -7,7 +7,7 @@ from neon_services.control_plane.nodes.client import NodeClient, NodeError, Toke
 from neon_services.ground.auth import Scope
 from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.http import ApiError, make_application
-from tests.ports import free_port
+from tests.harness.ports import free_port
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 
 

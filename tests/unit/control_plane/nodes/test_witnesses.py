@@ -11,7 +11,7 @@ from neon_services.control_plane.nodes.observations import Observations, Patienc
 from neon_services.control_plane.nodes.witnesses import Witnesses
 from neon_services.control_plane.reconcile.instability import broken_links, failing_witnesses
 from neon_services.control_plane.state.model import ComputeHost, Safekeeper, State
-from tests.ports import free_port
+from tests.harness.ports import free_port
 
 GOOD = 200, '{"links": {}}'
 

@@ -11,7 +11,7 @@ from neon_services.control_plane.reconcile import commit_watermarks
 from neon_services.control_plane.reconcile.commit_watermarks import KEY, Note, Notes, keep_notes, read_notes
 from neon_services.control_plane.state.model import Project, State, Timeline
 from neon_services.ground.remote_storage import LocalFsStorage
-from tests.waiting import eventually
+from tests.harness.waiting import eventually
 
 
 def state(lost_at: float = 0) -> State:

@@ -22,7 +22,7 @@ from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.protocols.backup_reports import BackupReport, BranchReport
 from neon_services.protocols.health import Cause, Problem
 from neon_services.protocols.usage import Disk, PageserverUsage, TimelineUsage
-from tests.waiting import eventually
+from tests.harness.waiting import eventually
 
 
 class Nodes(NodeClient):

@@ -24,7 +24,7 @@ from neon_services.control_plane.state.model import (
     Project,
     State,
 )
-from tests.ports import free_port
+from tests.harness.ports import free_port
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from neon_services.control_plane.reconcile import reconciler
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Pageserver, Project
 from neon_services.ground.remote_storage import LocalFsStorage
-from tests.waiting import eventually
+from tests.harness.waiting import eventually
 
 
 async def test_a_wake_overtakes_the_queue(tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ from neon_services.control_plane.reconcile.rebalance import STAY_S, Health, move
 from neon_services.control_plane.state.model import ComputeHost, Pageserver, Project, State
 from neon_services.control_plane.state.placement import choose_compute_host, choose_pageserver, pageserver_sizes
 from neon_services.control_plane.state.wal_rates import PERIOD_S, WalRates
-from tests import seeds
+from tests.harness import seeds
 
 MB = 1e6
 

@@ -10,7 +10,7 @@ from neon_services.control_plane.reconcile import running_notes
 from neon_services.control_plane.reconcile.running_notes import KEY, keep_running, read_running
 from neon_services.control_plane.state.log import encode_object
 from neon_services.ground.remote_storage import LocalFsStorage
-from tests.waiting import eventually
+from tests.harness.waiting import eventually
 
 
 @pytest.mark.parametrize("ports", [{}, {"e": 1}])

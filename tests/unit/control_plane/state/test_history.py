@@ -8,7 +8,7 @@ from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.reconcile.removal import any_expired, delete_project, delete_recoverably, expire_branches
 from neon_services.control_plane.state.history import end_predecessor, replace_timeline, timeline_at
 from neon_services.control_plane.state.model import Branch, Project, Refused, State, Timeline
-from tests import seeds
+from tests.harness import seeds
 
 DAY = 86400
 

@@ -13,9 +13,9 @@ from neon_services.control_plane.state.merge_patch import apply_patch, make_patc
 from neon_services.control_plane.state.model import ComputeHost, Refused, State
 from neon_services.ground.errors import ConfigError, CorruptionError
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageError
-from tests.s3_store import slow_bucket
+from tests.harness.s3_store import slow_bucket
+from tests.harness.waiting import eventually
 from tests.unit.control_plane.support import counting
-from tests.waiting import eventually
 
 _values = st.recursive(
     st.booleans() | st.integers() | st.text(max_size=3) | st.lists(st.integers(), max_size=2),

@@ -10,8 +10,8 @@ from neon_services.control_plane.state.log_copy import LogCopy
 from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.remote_storage import LocalFsStorage
+from tests.harness.waiting import eventually
 from tests.unit.control_plane.support import counting
-from tests.waiting import eventually
 
 
 @pytest.fixture

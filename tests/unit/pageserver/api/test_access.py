@@ -12,7 +12,7 @@ from neon_services.ground.auth import KeyRing, Scope
 from neon_services.ground.http import json_response, serve
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.pageserver.api.http_api import ManagementApi
-from tests.credentials import TokenKey
+from tests.harness.credentials import TokenKey
 from tests.support.declared_scopes import PAGESERVER_NEEDS
 from tests.unit.pageserver.engine_fixtures import Engine
 

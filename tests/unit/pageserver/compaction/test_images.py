@@ -15,9 +15,9 @@ from neon_services.pageserver.compaction.image_creation import partitions_of, wr
 from neon_services.pageserver.layers.values import IMAGE, split_key
 from neon_services.pageserver.timeline.inherited_settings import are_inherited
 from neon_services.protocols.aux_files import ALTER_SYSTEM, encode_aux_file
+from tests.harness.waiting import eventually
 from tests.unit.pageserver.compaction.support import CONF, PAGE, flushed, put
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.waiting import eventually
 
 TABLE, PAGES = keys.RelTag(1663, 5, 16384, 0), 8
 

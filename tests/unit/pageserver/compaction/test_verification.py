@@ -24,9 +24,9 @@ from neon_services.pageserver.read import verification
 from neon_services.pageserver.remote import layer_lists
 from neon_services.pageserver.tenants.problems import problems_of
 from neon_services.pageserver.timeline import page_images
+from tests.harness.waiting import eventually
 from tests.support.planted import plant, planted
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.waiting import eventually
 
 CONF = {"compaction_threshold": 2, "gc_horizon": 0, "pitr_interval": "0s", "lsn_lease_length": "0s"}
 SMALL = {"compaction_fanout": 2, "compaction_target_size": 3000}

@@ -10,7 +10,7 @@ import pytest
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.pageserver.compaction.worker import SpareWorker, Worker, WorkerFailed
-from tests.waiting import until
+from tests.harness.waiting import until
 
 
 def fail(message: str) -> None:

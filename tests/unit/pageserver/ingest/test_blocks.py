@@ -13,8 +13,8 @@ from neon_services.pageserver.ingest import wal_ingest
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.timeline.relations import Relations
+from tests.harness.waiting import eventually
 from tests.unit.pageserver.ingest.wal_builder import START, Wal, empty_timeline, ingest_all, page
-from tests.waiting import eventually
 
 REL = RelTag(1663, 5, 20000, 0)
 VM = REL._replace(fork=2)

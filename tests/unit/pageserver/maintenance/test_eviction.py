@@ -10,9 +10,9 @@ import pytest
 from neon_services.pageserver.layers.layer import local_copies
 from neon_services.pageserver.maintenance.eviction import evict_idle, evict_oldest, evict_when_due
 from neon_services.pageserver.settings import DiskLimits
+from tests.harness.waiting import until
 from tests.unit.pageserver.engine_fixtures import Engine
 from tests.unit.pageserver.maintenance.support import KEYS, uploaded
-from tests.waiting import until
 
 
 async def test_a_page_of_an_evicted_layer_costs_its_block_until_much_is_read(tmp_path: Path):

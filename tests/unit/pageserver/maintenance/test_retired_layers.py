@@ -12,9 +12,9 @@ from neon_services.pageserver.compaction.compact_and_gc import forget_history, m
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.layers import merge
 from neon_services.pageserver.maintenance.retired_layers import release_retired_layers
+from tests.harness.waiting import eventually
 from tests.unit.pageserver.compaction.support import CONF, flushed
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.waiting import eventually
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ import pytest
 from neon_services.pageserver.compaction import compact_and_gc
 from neon_services.pageserver.layers import merge
 from neon_services.pageserver.maintenance import scheduler
+from tests.harness.waiting import eventually
 from tests.unit.pageserver.compaction.support import CONF, due_for_a_merge, is_merged, merge_without_end
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.waiting import eventually
 
 
 @pytest.fixture

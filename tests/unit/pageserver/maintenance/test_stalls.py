@@ -1,7 +1,7 @@
 """The check of the bucket that a control plane asks for before it moves tenants here."""
 
 from neon_services.pageserver.maintenance.stalls import Stalls
-from tests.s3_store import slow_bucket
+from tests.harness.s3_store import slow_bucket
 
 
 async def test_a_check_says_why_the_bucket_fails_and_late_ones_share_a_request():

@@ -15,9 +15,9 @@ from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
 from neon_services.pageserver.read.reconstruct import RedoFailed
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.redo import RedoRequest, RedoResult, RedoStatus
+from tests.harness.waiting import eventually
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 from tests.unit.pageserver.page_service.thread_fixtures import oracle_values
-from tests.waiting import eventually
 
 BLOCKS = 200
 HI, FIRST_LO = relation_block(RelTag(1663, 5, 16384, 0), 0)

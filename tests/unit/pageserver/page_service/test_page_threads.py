@@ -24,6 +24,7 @@ from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols import pagestream
 from neon_services.protocols.pagestream import GET_PAGE, V2, V3, Request
 from neon_services.protocols.pgwire import copy_data
+from tests.harness.waiting import eventually
 from tests.support.client_messages import encode_request
 from tests.unit.pageserver.page_service.thread_fixtures import (
     BLOCKS,
@@ -37,7 +38,6 @@ from tests.unit.pageserver.page_service.thread_fixtures import (
     thread_engine,
     write,
 )
-from tests.waiting import eventually
 
 _ANSWER_BYTES = 5 + 42 + PAGE_SIZE
 _LATEST = (1 << 64) - 1

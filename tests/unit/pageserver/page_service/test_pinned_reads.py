@@ -19,7 +19,7 @@ from neon_services.pageserver.layers.values import IMAGE, NATIVE, WAL, ValueBatc
 from neon_services.pageserver.read.ancestry import keys_in_range
 from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.timeline.timeline import Timeline, TimelineResources
-from tests import seeds
+from tests.harness import seeds
 from tests.unit.pageserver.page_service.thread_fixtures import (
     BLOCKS,
     TAG,

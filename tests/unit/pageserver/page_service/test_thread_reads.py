@@ -22,7 +22,8 @@ from neon_services.pageserver.layers import format as layer_format
 from neon_services.pageserver.layers.values import IMAGE, NATIVE, TOMBSTONE, WAL, WAL_INIT
 from neon_services.pageserver.maintenance.scheduler import Housekeeper
 from neon_services.pageserver.timeline.retention import GarbageCollected
-from tests import seeds
+from tests.harness import seeds
+from tests.harness.waiting import eventually
 from tests.unit.pageserver.page_service.fake_helper import DIE, HANG, LIE, REFUSE, redo
 from tests.unit.pageserver.page_service.thread_fixtures import (
     BLOCKS,
@@ -38,7 +39,6 @@ from tests.unit.pageserver.page_service.thread_fixtures import (
     thread_engine,
     write,
 )
-from tests.waiting import eventually
 
 ALL = range(BLOCKS)
 OTHER = RelTag(1664, 0, 1262, 2)

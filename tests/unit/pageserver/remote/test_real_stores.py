@@ -17,11 +17,11 @@ from neon_services.pageserver.maintenance.repair import at_once
 from neon_services.pageserver.maintenance.scrubber import Position, Scrubber
 from neon_services.pageserver.remote import upload_queue
 from neon_services.pageserver.remote.upload_queue import UploadQueue
-from tests.s3_store import Upload, slow_bucket
+from tests.harness.s3_store import Upload, slow_bucket
+from tests.harness.waiting import eventually
 from tests.unit.pageserver.engine_fixtures import Engine, deletion_done
 from tests.unit.pageserver.maintenance.support import some_timeline
 from tests.unit.pageserver.remote.support import OWNER, as_written, index_of
-from tests.waiting import eventually
 
 
 @pytest.mark.parametrize("fault", ["denied", "stalled"])

@@ -14,8 +14,8 @@ from neon_services.pageserver.layers.remote_writes import RemoteWrites
 from neon_services.pageserver.remote import upload_queue
 from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.remote.upload_queue import UploadQueue
+from tests.harness.waiting import eventually
 from tests.unit.pageserver.remote.support import OWNER, as_written, index_of
-from tests.waiting import eventually
 
 
 class Unruly(LocalFsStorage):

@@ -10,7 +10,7 @@ import uvloop
 
 from neon_services.local.processes import descendants
 from neon_services.pageserver.tenants.import_cluster import _unpack
-from tests.waiting import eventually, is_running
+from tests.harness.waiting import eventually, is_running
 
 
 def archive(*names: str) -> bytes:

@@ -12,7 +12,7 @@ from neon_services.pageserver.location_config import LocationConf
 from neon_services.pageserver.remote import takeover
 from neon_services.pageserver.tenants.upcalls import Assignment
 from neon_services.pageserver.walreceiver import backpressure
-from tests.s3_store import slow_bucket
+from tests.harness.s3_store import slow_bucket
 from tests.unit.pageserver.engine_fixtures import Engine, deletion_done, new_shard, write
 from tests.unit.pageserver.maintenance.support import KEYS, uploaded
 

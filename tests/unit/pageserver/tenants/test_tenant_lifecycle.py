@@ -25,8 +25,8 @@ from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.upcalls import Assignment
 from neon_services.pageserver.timeline.timeline import Timeline
+from tests.harness.waiting import eventually
 from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, deletion_done, new_shard, write
-from tests.waiting import eventually
 
 
 async def test_create_is_durable_in_remote_storage_and_idempotent(tmp_path: Path):

@@ -8,9 +8,9 @@ import pytest
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.layers.values import IMAGE, split_key
 from neon_services.pageserver.timeline import flush
+from tests.harness.waiting import until
 from tests.unit.pageserver.compaction.support import PAGE, put
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.waiting import until
 
 
 @pytest.mark.parametrize("fails", [False, True])

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from neon_services.proxy.tcp.dead_peers import LostHosts, Session
-from tests.waiting import wait_until
+from tests.harness.waiting import wait_until
 
 _DROP = "add table inet t; add chain inet t c { type filter hook input priority 0; }; add rule inet t c tcp dport 5432 drop"
 

@@ -13,9 +13,9 @@ import pytest
 
 from neon_services.proxy.relay import Opening
 from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
+from tests.harness.waiting import eventually, is_ready
 from tests.unit.proxy.support import accepted, on_uvloop
 from tests.unit.proxy.tcp.sessions import Session
-from tests.waiting import eventually, is_ready
 
 
 def writable(end: socket.socket) -> bool:

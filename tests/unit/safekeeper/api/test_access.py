@@ -23,7 +23,7 @@ from neon_services.safekeeper.listeners import Listeners
 from neon_services.safekeeper.main import make_parser
 from neon_services.safekeeper.peer_client import PeerError
 from neon_services.safekeeper.timelines import Timelines
-from tests.credentials import TokenKey
+from tests.harness.credentials import TokenKey
 from tests.support.declared_scopes import SAFEKEEPER_NEEDS, document
 
 TENANT, OTHER = TenantId.generate(), TenantId.generate()

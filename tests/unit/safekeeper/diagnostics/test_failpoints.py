@@ -12,7 +12,7 @@ import pytest
 from neon_services.ground.errors import ConfigError
 from neon_services.safekeeper.diagnostics import failpoints
 from neon_services.safekeeper.diagnostics.failpoints import Failpoint, FailpointPanic, Returned
-from tests import seeds
+from tests.harness import seeds
 
 _numbers = itertools.count()
 

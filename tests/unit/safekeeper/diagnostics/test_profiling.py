@@ -21,7 +21,7 @@ from neon_services.ground.http import make_application
 from neon_services.safekeeper.diagnostics.debug_http import DebugApi
 from neon_services.safekeeper.diagnostics.pprof import Profile, ProfileBuilder
 from neon_services.safekeeper.diagnostics.profiling import CpuProfiler, HeapProfilingOff, heap_profile
-from tests.waiting import eventually
+from tests.harness.waiting import eventually
 
 _WORK_NS = 300_000_000
 

@@ -12,7 +12,7 @@ from neon_services.ground.lsn import Lsn
 from neon_services.safekeeper.log import interpreted_chunks
 from neon_services.safekeeper.log.interpreted_chunks import CHUNK_BYTES, Chunk, ChunkFeed, InterpretedReaders
 from neon_services.wal.framing import RM_XLOG, XLOG_SWITCH, build_record, place_record, record_end, record_start
-from tests import seeds
+from tests.harness import seeds
 from tests.unit.wal.wal_builder import MAJOR
 
 SEGMENT = 1 << 24

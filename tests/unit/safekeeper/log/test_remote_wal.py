@@ -14,7 +14,7 @@ from neon_services.safekeeper.log import remote_wal
 from neon_services.safekeeper.log.wal_reader import WalNotHere, WalReader
 from neon_services.safekeeper.offload.removal import remove_wal
 from neon_services.safekeeper.offload.wal_backup import upload_segment
-from tests import seeds
+from tests.harness import seeds
 from tests.unit.safekeeper.offload.support import SEGMENT, START, World, failing
 
 

@@ -27,12 +27,12 @@ from neon_services.safekeeper.offload.partial_backup import (
 )
 from neon_services.safekeeper.offload.tasks import Offload
 from neon_services.storage_scrubber.wal import check_wal
+from tests.harness.s3_store import Store, slow_bucket
+from tests.harness.waiting import eventually
 from tests.releases import RELEASES, released_tree
-from tests.s3_store import Store, slow_bucket
 from tests.unit.safekeeper.offload.support import SEGMENT, START, World, back_up_partial, evicted, idle_world, new_host, wal_of
 from tests.unit.safekeeper.timeline_support import TTID, Clock, Leader
 from tests.unit.safekeeper.walmaker import WalMaker
-from tests.waiting import eventually
 
 
 @pytest.fixture

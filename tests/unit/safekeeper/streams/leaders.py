@@ -25,10 +25,10 @@ from neon_services.protocols.safekeeper_messages import (
 from neon_services.safekeeper.streams.walreceiver import WalReceiver
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import Timelines
+from tests.harness.waiting import eventually
 from tests.unit.safekeeper.small_segments import SEGMENT, START
 from tests.unit.safekeeper.timeline_support import TTID
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
-from tests.waiting import eventually
 
 
 class Handler:

@@ -8,10 +8,10 @@ import threading
 import pytest
 
 from neon_services.lanes.structures import WRITER, function_address
+from tests.harness.waiting import is_ready
 from tests.unit.safekeeper.small_segments import SEGMENT, START
 from tests.unit.safekeeper.streams.leaders import framed, on_disk, run, several_leaders
 from tests.unit.safekeeper.walmaker import WalMaker
-from tests.waiting import is_ready
 
 TIMELINES = 32
 

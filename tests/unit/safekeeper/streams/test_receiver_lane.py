@@ -26,11 +26,11 @@ from neon_services.safekeeper import metrics
 from neon_services.safekeeper.connections import REPLICA_DELAY_S, WAITING_DELAY_S, WalSenderState
 from neon_services.safekeeper.disk_guard import DiskGuard, DiskSpace
 from neon_services.safekeeper.timeline import Timeline
+from tests.harness.waiting import eventually
 from tests.unit.safekeeper.small_segments import SEGMENT, START
 from tests.unit.safekeeper.streams.leaders import a_leader, framed, heartbeat, on_disk, run
 from tests.unit.safekeeper.timeline_support import TTID
 from tests.unit.safekeeper.walmaker import WalMaker
-from tests.waiting import eventually
 
 
 @pytest.mark.parametrize("reader", ["nobody", "pageserver", "replica"])

@@ -22,10 +22,10 @@ from neon_services.safekeeper.log.wal_reader import WalReader
 from neon_services.safekeeper.streams import walsender
 from neon_services.safekeeper.streams.walsender import WalSender
 from neon_services.safekeeper.timelines import Timelines
+from tests.harness.waiting import eventually
 from tests.unit.safekeeper.small_segments import SEGMENT, START, SmallLeader, append_all
 from tests.unit.safekeeper.timeline_support import TTID
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
-from tests.waiting import eventually
 
 
 class Reader:

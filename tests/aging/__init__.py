@@ -1,1 +1,0 @@
-"""Years of a page store in minutes, under real Postgres: ``python -m tests.aging --help``."""

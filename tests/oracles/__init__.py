@@ -1,0 +1,1 @@
+"""Comparisons with stock Postgres, and test suites that others have written."""
