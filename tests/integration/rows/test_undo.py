@@ -433,6 +433,15 @@ def test_a_later_value_stays_with_a_row_that_has_got_the_key_of_another(shop, mi
     assert undo(shop, [done], way, skip_conflicts=True)["conflict_count"] >= 2 and shop.sql("table seats order by no") == rows
 
 
+@pytest.mark.parametrize("way", _WAYS)
+def test_a_write_to_a_row_between_its_new_key_and_its_deletion_is_a_conflict(shop, way):
+    first = commit(shop, "update users set id = 0 where id = 1")
+    shop.sql("update users set plan = 'gold' where id = 0")
+    report = undo(shop, [first, commit(shop, "delete from users where id = 0")], way)
+    assert any("between" in one["reason"] for one in report["conflicts"])
+    assert shop.sql("select id from users where id < 2") == []
+
+
 def test_rows_that_have_got_other_keys_return_only_whole(shop):
     shop.sql(_SEATS)
     shift = commit(shop, "update seats set no = no + 1, paid = paid + 1")

@@ -21,6 +21,9 @@ def changes_of(target: Target, *, is_stored: bool = False) -> str:
     rows = _paired(target) if target.runs == 1 else _composed(target, is_stored=is_stored)
     key = ", ".join(f"m{target.fields[name].number}" for name in target.first_key)
     wanted = "had AND has" if target.only_updates else "(had OR has)"
+    if (target.unpaired_updates or target.table.ancestors) and not target.only_updates:
+        # A row may have had this key only between two mistakes. What others wrote to it then must be a conflict.
+        wanted = "(had OR has OR is_broken)"
     return (
         f"SELECT row_number() OVER (ORDER BY had DESC, has, {key}) AS n, * FROM ({rows} OFFSET 0) u\n"
         f"  WHERE {wanted} AND (had <> has OR is_broken OR true = ANY (d))"
@@ -118,7 +121,7 @@ def counting(target: Target) -> str:
     kinds = [
         "NOT had",
         "had AND has",
-        "NOT has",
+        "had AND NOT has",
         *(all_of(["had AND has", target.restores(one)]) for one in target.fields.values()),
     ]
     return f"SELECT {', '.join(f'count(*) FILTER (WHERE {kind})' for kind in kinds)} FROM {target.changes} u"
