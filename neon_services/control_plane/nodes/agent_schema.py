@@ -90,7 +90,7 @@ def size_max(url: str) -> int:
 
 
 def check(method: str, url: str, answer: Any) -> None:
-    """Raises ValueError for what no agent answers to this request."""
+    """Raise ValueError unless the answer has the form that an agent gives to this request."""
     match urlsplit(url).path.rpartition("/v1/")[2].split("/"):
         case ["status"]:
             kind: Any = _Status

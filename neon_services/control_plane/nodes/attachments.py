@@ -33,7 +33,7 @@ def pageserver_url(server: Pageserver) -> str:
 
 
 def pageserver_connstring(server: Pageserver) -> str:
-    """Where computes read pages."""
+    """Return the connection string with which computes read pages from this pageserver."""
     return f"postgresql://no_user@{Endpoint(server.host, server.port).netloc}"
 
 
@@ -78,7 +78,10 @@ class Attachments:
             await self._put(state.pageservers[project.pageserver], project, "AttachedSingle", project.generation)
 
     async def restore_objects(self, state: State, project: Project, node_id: int) -> bool:
-        """Have another pageserver than the tenant's upload what the bucket has lost. Whether an index was among that."""
+        """Ask a former or secondary pageserver to upload the objects that the bucket has lost.
+
+        Return whether it restored an index.
+        """
         if node_id not in state.pageservers or project.deleting:
             return False
         unwanted = project.unwanted_timelines()
@@ -87,7 +90,7 @@ class Attachments:
         return bool((await self._nodes.call(Scope.PAGESERVER_API, "POST", url, body, timeout_s=_RESTORE_S))["indexes"])
 
     async def detach(self, state: State, project: Project, node_id: int) -> None:
-        """Have a former pageserver forget the tenant. Its objects stay."""
+        """Tell a former pageserver to drop the tenant. The tenant's objects stay in the bucket."""
         if node_id in state.pageservers:
             await self._put(state.pageservers[node_id], project, "Detached", None)
 

@@ -58,15 +58,15 @@ class Tokens:
         return self._sign({"scope": scope.value, "exp": int(time.time() + _TOKEN_LIFE_S)} | named)
 
     def for_compute(self, tenant: str, timeline: str) -> str | None:
-        """What a compute shows to storage: its tenant's, for the WAL of its own branch. It is valid as long as the key."""
+        """Return a compute's token, which opens its tenant's pages and its own timeline's WAL. The token does not expire."""
         return self._sign({"scope": Scope.TENANT.value, "tenant_id": tenant, "timeline_id": timeline})
 
     def for_timeline(self, tenant: str, reads: str, writes: str) -> str | None:
-        """The same for a compute that may read only one timeline."""
+        """Return the token of a compute that may read the pages of only one timeline."""
         return self._sign({"scope": Scope.TIMELINE.value, "tenant_id": tenant, "timeline_id": writes, "reads": reads})
 
     def for_branch(self, project: Project, reads: str, writes: str) -> str | None:
-        """For a compute on the timeline ``reads``; confined to it if that descends from a schema-only or masked copy."""
+        """Return the token of a compute that reads a timeline. Below a schema-only or masked copy, it opens only that timeline."""
         if project.copied_root(reads) is None:
             return self.for_compute(project.tenant, writes)
         return self.for_timeline(project.tenant, reads, writes)
@@ -76,7 +76,7 @@ class Tokens:
 
 
 class NodeClient:
-    """One HTTP session for all services."""
+    """Calls all nodes through one HTTP session."""
 
     def __init__(self, tokens: Tokens) -> None:
         self.tokens = tokens
@@ -85,14 +85,14 @@ class NodeClient:
         self._calls: dict[asyncio.Timeout, str] = {}
 
     def give_up_on(self, addresses: Set[str]) -> None:
-        """Until told otherwise, calls to these ``host:port`` fail at once, also those that are under way."""
+        """Make calls to these ``host:port`` addresses fail at once, also those under way, until the next set replaces this one."""
         self._unreachable = addresses
         for deadline, address in self._calls.items() if addresses else ():
             if address in addresses and not deadline.expired():
                 deadline.reschedule(0)
 
     async def call_agent(self, host: str, method: str, url: str, body: Any = None, *, timeout_s: float = 30.0) -> Any:
-        """The same as ``call``, for the agent of a compute host. Raises NodeError."""
+        """Send a request to the agent of a compute host, and return the JSON of its answer. Raises NodeError."""
         return await self.call(Scope.COMPUTE_AGENT, method, url, body, timeout_s=timeout_s, compute_host=host)
 
     async def call(
@@ -157,7 +157,7 @@ def safekeeper_url(safekeeper: Safekeeper) -> str:
 
 
 def _make_socket(address: AddrInfoType) -> socket.socket:
-    """One that notices when the other host is gone: some requests may take hours."""
+    """Return a socket that notices when the other host is gone, because some requests may take hours."""
     connection = socket.socket(*address[:3])
     keep_alive(connection)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _SILENCE_MAX_MS)  # also for what it has not received

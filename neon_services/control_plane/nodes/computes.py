@@ -53,7 +53,7 @@ def must_not_be_read(branch: Branch) -> bool:
 
 
 def check_quota(project: Project) -> None:
-    """For a start that serves clients. One that changes a password or finds the last commit must work. Raises NodeError."""
+    """Raise NodeError if the project has used up its quota. Only a start that serves clients is checked."""
     if project.is_exhausted(time.time()):
         until = time.strftime("%Y-%m-%d", time.gmtime(project.exhausted_until))
         raise NodeError(
@@ -64,7 +64,9 @@ def check_quota(project: Project) -> None:
 
 
 def check_can_start(project: Project, endpoint_id: str) -> None:
-    """Raises NodeError while the state forbids a start."""
+    """Raise NodeError if the endpoint's branch is unfinished, follows a source or is being upgraded, or if the endpoint is
+    moving.
+    """
     endpoint = project.endpoint(endpoint_id)
     if project.takes_outside_wal(endpoint.branch):
         advice = "connect to a branch of it, read a moment of its past, or cut over"
@@ -116,7 +118,7 @@ class Computes:
         return await self._or_cached(self._log.read())
 
     async def state_to_decide(self) -> State:
-        """The same for a request that will decide at once. The decision then saves a read of the bucket."""
+        """Return the newest state for a request that will decide at once. That decision then saves a read of the bucket."""
         return await self._or_cached(self._log.prepare())
 
     async def _or_cached(self, reading: Awaitable[State]) -> State:
@@ -129,9 +131,9 @@ class Computes:
             return self._log.state
 
     async def state_soon(self) -> State:
-        """The same for clients that wait to connect: a bucket that is silent fails only after a minute.
+        """Return the newest state, or the cached one if the bucket is slow, for a client that waits to connect.
 
-        Who changes something needs ``newest_state``, and the patience.
+        A silent bucket fails only after a minute. A caller that changes something must use ``newest_state`` instead.
         """
         if time.monotonic() >= self._look_again_at:
             slow = asyncio.get_running_loop().call_later(_SLOW_S, self._note_slow_bucket)
@@ -153,7 +155,7 @@ class Computes:
     async def wake(
         self, project_id: str, endpoint_id: str, state: State | None = None, *, overcommit: bool = False, insists: bool = False
     ) -> dict[str, Any]:
-        """Have an endpoint run with its configuration in this state, or the newest; the agent's answer. Raises NodeError.
+        """Start or reconfigure an endpoint as the state describes it, and return the agent's answer. Raises NodeError.
 
         The changes of roles and databases that it has applied or refused are taken out of the log. A caller ``insists``
         if no other control plane reaches the endpoint's host either.
@@ -189,7 +191,7 @@ class Computes:
         return answer
 
     async def _refuse_to_move_survivor(self, project_id: str, endpoint_id: str, moves: int, error: NodeError) -> None:
-        """Raises AgentAway for an endpoint that runs as it should: a move would end its sessions."""
+        """Raise AgentAway if the endpoint still serves although its agent is silent, because a move would end its sessions."""
         state = self._log.state
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
@@ -226,7 +228,7 @@ class Computes:
         return self._log.state
 
     async def start_past(self, state: State, project_id: str, like: Endpoint, past: dict[str, Any]) -> dict[str, Any]:
-        """Have a compute run with these fields in the specification of an endpoint like this one. Raises NodeError."""
+        """Start a compute that reads the past, with the size of ``like`` and the spec fields of ``past``. Raises NodeError."""
         project = state.project(project_id)
         self.on_wake(project_id)
         trial, major = with_endpoint(state, project_id, past["endpoint_id"], like), project.timeline_major(past["timeline_id"])
@@ -277,7 +279,7 @@ class Computes:
         return await self._put(state, endpoint_id, endpoint, body, attempts - 1)
 
     async def keep_standby(self, state: State, project_id: str, endpoint_id: str) -> None:
-        """Have an endpoint's standby run with its present configuration, for ``STANDBY_LIFE_S``. Raises NodeError."""
+        """Start or reconfigure an endpoint's standby, and keep it running for ``STANDBY_LIFE_S``. Raises NodeError."""
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
         token = self._nodes.tokens.for_branch(project, project.branch(endpoint.branch).timeline, _NO_TIMELINE)
@@ -330,11 +332,14 @@ class Computes:
             work.cancel()
 
     def why_not_entitled(self, state: State, project: Project, branch_id: str, *, writes: bool = True) -> str:
-        """To start a compute. It may have failed over without this control plane's knowledge, and would fence its successor."""
+        """Return why this control plane must not start the branch's compute, or "" if it may.
+
+        If the compute has failed over without its knowledge, a start would fence the successor.
+        """
         return self._entitlement(state, project, branch_id, writes=writes)[0]
 
     def _entitlement(self, state: State, project: Project, branch_id: str, *, writes: bool) -> tuple[str, bool]:
-        """Why it is not entitled, and whether only this branch's quorum is missing."""
+        """Return why this control plane must not start the compute, and whether only this branch's quorum is missing."""
         if self.probes is not None and self.probes.witnesses.is_behind:
             return "this control plane has not read the newest decisions from the bucket", False
         if self.probes is None or not writes or not self.probes.hosts:
@@ -345,7 +350,11 @@ class Computes:
         return Wait.NO_QUORUM.value, seen.has_any_quorum
 
     async def _wait_until_entitled(self, project_id: str, endpoint_id: str) -> State:
-        """Raises NodeError, soon if only this branch's quorum is missing, so that the proxy asks another control plane."""
+        """Wait until this control plane may start the endpoint, and return the state.
+
+        Raises NodeError, and does so early if only this branch's quorum is missing, so that the proxy asks another control
+        plane.
+        """
         for rounds in range(int(_ENTITLED_S / PERIOD_S)):
             project = self._log.state.project(project_id)
             endpoint = project.endpoint(endpoint_id)
@@ -488,13 +497,13 @@ class Computes:
         return told
 
     async def look(self, state: State, project: Project) -> dict[str, dict[str, Any]]:
-        """What the hosts say of a project's endpoints, by id; nothing of those whose host does not answer."""
+        """Return what the agents report of a project's endpoints, by endpoint ID. Endpoints on silent hosts are left out."""
         lists = await self._lists(state, project, {endpoint.compute_host for endpoint in project.endpoints.values()})
         found = {i: _listed(lists, endpoint.compute_host, i) for i, endpoint in project.endpoints.items()}
         return {i: seen for i, seen in found.items() if seen}
 
     async def survey(self, state: State, project: Project) -> dict[str, dict[str, Any]]:
-        """The same of all its endpoints, with ``standby_state``, and the ``pooler_problem`` of their hosts."""
+        """Return a report for every endpoint of a project, with its ``standby_state`` and its host's ``pooler_problem``."""
         lists = await self._lists(
             state, project, {name for e in project.endpoints.values() for name in (e.compute_host, e.standby_host)}
         )
@@ -508,7 +517,7 @@ class Computes:
         return found
 
     async def _lists(self, state: State, project: Project, hosts: set[str]) -> dict[str, dict[str, Any]]:
-        """Of those hosts that answer. They are asked in parallel, so lost ones cost one timeout."""
+        """Ask the hosts in parallel for the project's endpoints, and return the answers of those that reply."""
         lists = {}
 
         async def ask(host: str) -> None:
@@ -533,7 +542,7 @@ class Computes:
             raise
 
     async def verifier(self, state: State, endpoint_id: str, endpoint: Endpoint, role: str) -> str:
-        """What Postgres has of a role's password, which SQL may have set. Raises NodeError."""
+        """Return the password verifier that the running Postgres has for a role. Raises NodeError."""
         path = f"{endpoint_id}/verifier?role={quote(role, safe='')}"
         return str((await self._agent(state, "GET", path, endpoint, timeout_s=_SILENCE_S))["verifier"])
 

@@ -33,7 +33,7 @@ _Prepare = Callable[[], Awaitable[Callable[[Project], None]]] | None
 
 @dataclass(frozen=True, slots=True)
 class FillingWork:
-    """Of one branch."""
+    """Fills one schema-only or masked branch with its copy of the data."""
 
     control_log: ControlLog
     nodes: NodeClient
@@ -82,7 +82,10 @@ class FillingWork:
         await self.control_log.decide(f"the copy into {self.branch_id} is complete", complete)
 
     async def _choose_host(self, state: State, major: int) -> str:
-        """One that answers: after a failover, the lost host has the least load. Raises NoRoom."""
+        """Return the least loaded compute host that answers.
+
+        After a failover, the lost host would seem the best. Raises NoRoom.
+        """
         silent: frozenset[str] = frozenset()
         while True:
             host = choose_compute_host(state, major, but=silent)

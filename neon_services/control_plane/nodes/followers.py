@@ -30,7 +30,7 @@ _NOWHERE = {"tenant_id": _NO_ID, "timeline_id": _NO_ID, "pageserver_connstring":
 
 @dataclass(slots=True)
 class Heard:
-    """What this control plane knows of a follower."""
+    """The last report of a follower that this control plane has received, with its times."""
 
     report: Report
     at: float  #: by the monotonic clock
@@ -39,7 +39,7 @@ class Heard:
 
 
 def seal_login(login: Login, seal: PasswordSeal, tenant: str) -> Login:
-    """As the log keeps it."""
+    """Return the login with its password encrypted, as the log stores it."""
     return replace(login, password=seal.seal(login.password, f"the source of {tenant}"))
 
 
@@ -53,14 +53,20 @@ class Followers:
         return self._computes.probes
 
     def may_order(self, project: Project, follow: Follow) -> bool:
-        """Any order can start a follower, which would fence a successor that this control plane does not know of."""
+        """Return whether this control plane may send an order.
+
+        An order can start a follower, which would fence a successor that this control plane does not know of.
+        """
         return not self._computes.why_not_entitled(self._log.state, project, follow.branch, writes=project.is_following)
 
     def login_of(self, project: Project, follow: Follow) -> Login:
         return replace(follow.login, password=self._seal.open(follow.login.password, f"the source of {project.tenant}"))
 
     async def inspect(self, state: State, order: Order, major: int = 0) -> Report:
-        """Have a compute host check a source, with this major if one is given. Raises Refused, NodeError."""
+        """Ask a compute host to check a source, with this major if one is given, and return its report.
+
+        Raises Refused, NodeError.
+        """
         problem = NodeError("no compute host is registered", 503)
         for name, host in sorted(state.compute_hosts.items(), key=lambda item: item[1].scheduling != "active"):
             if major and major not in host.pg_versions:

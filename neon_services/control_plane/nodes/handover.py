@@ -29,7 +29,10 @@ class Handover:
         self._log, self._nodes, self._computes = control_log, nodes, computes
 
     async def switch_over(self, endpoint_id: str, host: str | None) -> dict[str, str | bool]:
-        """To this host, or the best other one, or in place if there is no other. Raises Missing, Refused, NodeError."""
+        """Move an endpoint to this host or to the best other one, or restart it in place if there is no other.
+
+        Raises Missing, Refused, NodeError.
+        """
         state = await self._log.read()
         project_id, project = state.project_of_endpoint(endpoint_id)
         endpoint = project.endpoint(endpoint_id)
@@ -81,7 +84,10 @@ class Handover:
     async def move(
         self, state: State, project_id: str, endpoint_id: str, targets: set[str], why: str, is_wanted: Callable[[State], bool]
     ) -> None:
-        """Nothing happens if it has moved since this state. Raises NodeError, NoRoom."""
+        """Stop an endpoint cleanly and move it to one of the targets, unless it has moved since this state.
+
+        Raises NodeError, NoRoom.
+        """
         endpoint = state.project(project_id).endpoint(endpoint_id)
 
         def hold_clients(draft: State) -> bool:

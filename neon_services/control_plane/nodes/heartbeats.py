@@ -26,7 +26,7 @@ _LOOK_TIMEOUT_S = 3.0
 
 @dataclass(frozen=True)
 class Seen:
-    """What those nodes have that answered."""
+    """The tenants, endpoints and timelines of the nodes that have answered."""
 
     locations: dict[int, dict[str, dict[str, Any]]]  #: by pageserver, then by tenant
     endpoints: dict[str, dict[str, dict[str, Any]]]  #: by compute host, then by id

@@ -26,13 +26,13 @@ _TIMEOUT_S = 15.0
 
 
 def _tag(host: str) -> str:
-    """In a job's id, so that every control plane finds its host."""
+    """Return the host's tag, which is part of a job's ID, so that every control plane can find the job's host."""
     return hashlib.sha256(host.encode()).hexdigest()[:8]
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryJobs:
-    """Those of one caller in one branch."""
+    """Starts and reads the history jobs of one caller on one branch."""
 
     nodes: NodeClient
     timelines: TimelineKeeper
@@ -47,7 +47,7 @@ class HistoryJobs:
         return Moment(timeline, parse_lsn(await self.timelines.last_commit(self.state, project, timeline, may_wake=True)))
 
     async def bounds(self, timeline: str) -> tuple[int, int]:
-        """Where its own WAL begins, and from where it can be read."""
+        """Return the LSN at which a timeline's own WAL begins, and the oldest LSN at which it can be read."""
         project = self.state.project(self.project_id)
         url = f"{self.timelines.tenant_url(self.state, project)}/timeline/{timeline}"
         info = await self.nodes.call(Scope.PAGESERVER_API, "GET", url)
@@ -98,7 +98,10 @@ class HistoryJobs:
         raise problem
 
     async def status(self, job_id: str, method: str = "GET") -> dict[str, Any]:
-        """It waits a moment for the end, which DELETE asks for. Raises Refused, NodeError."""
+        """Return a job's status, after a short wait for its end.
+
+        With the method DELETE, cancel the job. Raises Refused, NodeError.
+        """
         for host in self.state.compute_hosts:
             if re.fullmatch(f"{JOB_PREFIX}{_tag(host)}[0-9a-f]+", job_id):
                 try:

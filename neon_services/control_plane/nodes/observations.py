@@ -22,7 +22,7 @@ FRESH_S = 2.5  #: of a witness's answer
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """How long a node may be unreachable."""
+    """The times for which a node may be unreachable before its work fails over."""
 
     short_s: float = 2.5  #: a pageserver, whose failover ends no session
     long_s: float = 7.5  #: the host of an endpoint without a standby, which loses its cache; a pageserver that hangs
@@ -32,7 +32,7 @@ class Patience:
 
 
 class Fault(Enum):
-    """Why a node that answers cannot work. The texts follow its name."""
+    """A reason why a node that answers cannot work. Messages put the value after the node's name."""
 
     HUNG_DISK = "has a hung disk"
     FULL_DISK = "has a full disk"
@@ -42,7 +42,7 @@ class Fault(Enum):
 
 @dataclass(slots=True)
 class Probed:
-    """One node."""
+    """The results of this control plane's probes of one node."""
 
     down_s: float = 0  #: since it last showed that it works
     silent_s: float = 0  #: since its machine last reacted, if only by refusing a connection
@@ -75,11 +75,11 @@ class Probed:
         return self.clock_ahead_s is not None
 
     def may_run(self, endpoint_id: str) -> bool:
-        """As far as this control plane knows."""
+        """Return whether the endpoint runs on this host or is expected to, as far as this control plane knows."""
         return endpoint_id in self.ports or endpoint_id in self.expected
 
     def note_answer(self, fault: Fault | None) -> None:
-        """Of its HTTP API."""
+        """Record that the node's HTTP API has answered, with the fault that it reports, if any."""
         self.agent_down_s, self.fault, self.fault_s = 0, fault, self.fault_s if fault is self.fault else 0
 
     def count(self) -> None:
@@ -93,7 +93,7 @@ class Probed:
 
 
 class Testimony(Enum):
-    """What a timeline's safekeepers say about a node."""
+    """The joint opinion of a timeline's safekeepers on whether a node is up."""
 
     HEARD = auto()  #: it works for them, or at least too few of them miss it
     DOUBTFUL = auto()  #: a majority miss it, but not for long enough yet
@@ -108,7 +108,7 @@ class Loss(NamedTuple):
 
 
 def address_of(node: Node) -> str:
-    """At which witnesses probe it."""
+    """Return the address at which witnesses probe the node."""
     return f"http://{urlsplit(node.url).netloc}" if isinstance(node, ComputeHost) else Address(node.host, node.port).netloc
 
 
@@ -153,7 +153,7 @@ class Observations:
 
     @cached_property
     def rows(self) -> dict[str, Mapping[str, Link]]:
-        """By the address of each witness that answers, its links."""
+        """Return the links that each witness has lately reported, by the witness's address."""
         state = self.state
         rows = {
             address_of(state.compute_hosts[name]): host.links
@@ -168,7 +168,9 @@ class Observations:
 
     @cached_property
     def proxies(self) -> set[str]:
-        """Those that can serve, by any control plane with a quorum: agents watch the proxies that all of these name."""
+        """Return the addresses of the proxies that can serve, including those that only other control planes have told the
+        agents of.
+        """
         return {*self.own_proxies, *(to for row in self.rows.values() for to in row if to.startswith(MACHINE))}
 
     @cached_property
@@ -182,7 +184,10 @@ class Observations:
         return {i: address_of(node) for i, node in self.state.safekeepers.items()}
 
     def link(self, source: str, target: str) -> Link | None:
-        """As either end sees it, because TCP needs both directions. None if no witness that answers watches it."""
+        """Return the state of a link as either end reports it, because TCP needs both directions.
+
+        Return None if no witness watches it.
+        """
         link = self.rows.get(source, {}).get(target) or self.rows.get(target, {}).get(source)
         if link is None and target.startswith(MACHINE) and not self._watches_proxies(source):
             return self.link_to_machine(source, target) if self.rows.get(source) else None
@@ -203,12 +208,17 @@ class Observations:
         return [self.link(address, self._safekeeper_addresses.get(i, "")) for i in members]
 
     def reported_links(self, host: ComputeHost, members: Sequence[int]) -> list[Link | None]:
-        """Only as its agent sees them. Safekeepers also miss an agent that is merely stopped, while its endpoints work."""
+        """Return a host's links to these safekeepers as its own agent reports them.
+
+        Safekeepers would also miss an agent that is merely stopped, while its endpoints work.
+        """
         row = self.rows.get(address_of(host), {})
         return [row.get(self._safekeeper_addresses.get(i, "")) for i in members]
 
     def reached(self, members: Sequence[int], *, or_untried: bool = False) -> list[int]:
-        """Those that this control plane reaches, and has reached for long enough that their answers are settled."""
+        """Return those of these safekeepers that this control plane has reached for long enough that their answers have
+        settled.
+        """
         nodes = ((i, self.safekeepers.get(i)) for i in members)
         return [
             i
@@ -222,7 +232,7 @@ class Observations:
 
     @property
     def has_any_quorum(self) -> bool:
-        """For what concerns the whole cluster. Safekeepers that are being removed may be gone already."""
+        """Return whether this control plane reaches a majority of all safekeepers, not counting those that are being removed."""
         members = [i for i, node in self.state.safekeepers.items() if node.scheduling != "draining"]
         return self.has_quorum(members, or_untried=True)
 

@@ -49,7 +49,7 @@ async def _ask_safekeeper(nodes: NodeClient, node: Safekeeper) -> _Report:
     timelines, disk = await asyncio.gather(*(nodes.call(Scope.SAFEKEEPER_DATA, "GET", u, timeout_s=TIMEOUT_S) for u in urls))
 
     def column(name: str) -> dict[str, Any] | None:
-        """None from a release without it."""
+        """Return one field of each timeline's status, or None if the safekeeper does not report that field."""
         return {one["timeline_id"]: one[name] for one in timelines} if all(name in one for one in timelines) else None
 
     commits = column("commit_lsn")
@@ -93,7 +93,7 @@ def _lag(positions: Mapping[str, int] | None, committed: Mapping[str, int], time
 
 
 def _assignments(state: State) -> tuple[Counter[tuple[str, str]], dict[tuple[str, str], list[str]]]:
-    """By node: how many tenants, timelines or endpoints it has, and the timelines that it stores."""
+    """Return for each node the number of its tenants, timelines or endpoints, and the timelines that it stores."""
     counts, stored = Counter[tuple[str, str]](), {key: list[str]() for key in nodes_of(state)}
     for project in (project for _, project in state.peek() if not project.deleting):
         pageserver = "pageserver", str(project.pageserver)

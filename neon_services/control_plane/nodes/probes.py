@@ -49,7 +49,7 @@ class Survivor:
 
 
 class Probes:
-    """What this control plane has heard."""
+    """Probes the compute hosts and pageservers, and keeps the results."""
 
     def __init__(self, nodes: NodeClient, patience: Patience) -> None:
         """``nodes``: the client that is told not to wait for unreachable nodes. Probes have their own."""
@@ -115,7 +115,9 @@ class Probes:
             host.expected[endpoint_id] = time.monotonic()
 
     def stamp(self, name: str) -> dict[str, float]:
-        """For a request to start an endpoint, so that the agent can tell when a partition has delayed it."""
+        """Return the agent's present time as a field of a start request, so that the agent can refuse a request that was
+        delayed.
+        """
         ahead_s = self.hosts[name].clock_ahead_s if name in self.hosts else None
         return {} if ahead_s is None else {"sent_at": time.monotonic() + ahead_s}
 
@@ -131,7 +133,7 @@ class Probes:
         )
 
     async def without_bucket(self, state: State, node_ids: Collection[int]) -> set[int]:
-        """Those of these pageservers that cannot read the bucket now."""
+        """Return those of these pageservers that cannot read the bucket now."""
 
         async def fails(node_id: int) -> bool:
             url = f"{pageserver_url(state.pageservers[node_id])}/check_bucket"
@@ -160,7 +162,9 @@ class Probes:
         return host is not None and host.down_s < self.patience.long_s and host.agent_down_s <= _AGENT_AWAY_S
 
     async def find_without_agent(self, state: State, name: str, endpoint_id: str) -> Survivor | None:
-        """Where an endpoint serves although its agent has not answered, as during a restart of that."""
+        """Return the address of an endpoint that still serves while its agent is silent, as during the agent's restart, or
+        None.
+        """
         if host := self._alone.get(name):
             is_too_long = host.agent_down_s > _ALONE_AWAY_S
         elif host := self.hosts.get(name):
@@ -180,7 +184,7 @@ class Probes:
         return hangs or pageserver.silent_s >= self.patience.short_s
 
     async def _probe_pageserver(self, server: Pageserver, node: Probed) -> None:
-        """Only the kernel has to answer: a busy pageserver is no lost one."""
+        """Probe a pageserver with a bare TCP connection, so that a busy one does not count as lost."""
         outcome = await self._knock(server.http_host, server.http_port, b"")
         node.refuses = outcome is False
         _note(node, works=outcome is True, reacts=outcome is not None)

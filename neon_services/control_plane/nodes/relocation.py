@@ -88,7 +88,10 @@ class Relocation:
         start: bool,
         failover_is_due: Callable[[], bool] | None = None,
     ) -> bool:
-        """False if it has moved since it was ``seen``. With ``start``, control planes start it there. Raises NoRoom."""
+        """Record in the log that an endpoint moves to one of the targets.
+
+        Return False if it has moved since it was ``seen``. With ``start``, control planes start it there. Raises NoRoom.
+        """
 
         def move(state: State) -> bool:
             project = state.project(project_id)
@@ -118,7 +121,7 @@ class Relocation:
         await self._log.decide(f"the failover of endpoint {endpoint_id} has ended", end)
 
     async def _status_of(self, state: State, names: Collection[str]) -> dict[str, dict[str, Any]]:
-        """Of those of these compute hosts that answer."""
+        """Return the status of each of these compute hosts that answers."""
 
         async def ask(name: str) -> dict[str, Any] | None:
             try:

@@ -95,5 +95,5 @@ def make_upgrade_request(
 
 
 def with_endpoint(state: State, project_id: str, endpoint_id: str, endpoint: Endpoint) -> State:
-    """For the specification of a compute that is not in the log."""
+    """Return a state whose project has only this endpoint, to make the specification of a compute that is not in the log."""
     return replace(state, projects={project_id: replace(state.projects[project_id], endpoints={endpoint_id: endpoint})})

@@ -36,7 +36,7 @@ class StatusPoll:
         self._client, self._timeout_s = client, timeout_s
 
     async def nodes(self, state: State, inventory: Inventory | None) -> list[NodeReport]:
-        """Without an ``inventory``, the nodes are also asked what they have."""
+        """Return a report of each node. Without an ``inventory``, the nodes are also asked for their tenants and timelines."""
         nodes: list[tuple[str, int | str, Node, str]] = [
             *((PAGESERVER, i, node, pageserver_url(node)) for i, node in sorted(state.pageservers.items())),
             *((SAFEKEEPER, i, node, safekeeper_url(node)) for i, node in sorted(state.safekeepers.items())),
@@ -45,7 +45,7 @@ class StatusPoll:
         return await asyncio.gather(*(self._report(*node, inventory) for node in nodes))
 
     async def endpoint_problems(self, state: State) -> dict[tuple[str, str], Problem]:
-        """By host and endpoint. An agent that gives no answer is down, or of a release that does not know the question."""
+        """Return the problems that the agents report, by host and endpoint. An agent that does not answer is left out."""
         hosts = state.compute_hosts
         answers = await asyncio.gather(*(self._get(COMPUTE_HOST, i, f"{host.url}/v1/problems") for i, host in hosts.items()))
         return {

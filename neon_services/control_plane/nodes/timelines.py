@@ -141,7 +141,7 @@ class TimelineKeeper:
             await self._pageserver("DELETE", url)
 
     async def detach(self, state: State, project: Project, timeline_id: str) -> None:
-        """Have the pageserver copy what a timeline inherits, so that it needs no ancestor. Raises NodeError."""
+        """Ask the pageserver to copy what a timeline inherits, so that the timeline needs no ancestor. Raises NodeError."""
         url = f"{self.tenant_url(state, project)}/timeline/{timeline_id}/detach_ancestor"
         await self._nodes.call(Scope.PAGESERVER_API, "PUT", url, timeout_s=_DETACH_TIMEOUT_S)
 
@@ -177,7 +177,7 @@ class TimelineKeeper:
     # -- positions
 
     async def last_commit(self, state: State, project: Project, timeline_id: str, *, may_wake: bool) -> str:
-        """Up to where a timeline is committed, with all that clients were told before. Raises NodeError."""
+        """Return a commit LSN of the timeline that covers every commit that was acknowledged before the call. Raises NodeError."""
         if may_wake:
             return await self._committed(state, project, timeline_id)
         if (committed := await self._confirmed(state, project, timeline_id, _CONFIRMED_WITHIN_S)) is None:
@@ -185,7 +185,7 @@ class TimelineKeeper:
         return committed
 
     async def _committed(self, state: State, project: Project, timeline_id: str) -> str:
-        """Up to where a timeline is committed, with all that clients were told before. Raises NodeError.
+        """Return a commit LSN that covers every acknowledged commit, and start a compute if that is needed. Raises NodeError.
 
         A client hears of its commit before the safekeepers do. They hear of it from the compute within milliseconds; when that
         has died meanwhile, from the next one. So that one is started.
@@ -214,7 +214,9 @@ class TimelineKeeper:
         return committed
 
     async def _confirmed(self, state: State, project: Project, timeline_id: str, patience_s: float) -> str | None:
-        """Up to where it is committed, once that is all that was written at first; None when it does not get there."""
+        """Wait until the WAL that the safekeepers have now is committed, and return the commit LSN. Return None after
+        ``patience_s``.
+        """
         written, deadline = None, time.monotonic() + patience_s
         while True:
             positions = await self._positions(state, project, timeline_id)
@@ -227,12 +229,14 @@ class TimelineKeeper:
             await asyncio.sleep(_LOOK_AGAIN_S)
 
     async def _positions(self, state: State, project: Project, timeline_id: str) -> list[tuple[int, str, str]]:
-        """What a majority of its safekeepers have: whose WAL (the leader's term), up to where, and what of it is committed."""
+        """Return the term of the last record, the flush LSN and the commit LSN from each of a majority of the timeline's
+        safekeepers.
+        """
         found = await self.at_safekeepers(state, project, timeline_id)
         return [(answer["acceptor_state"]["epoch"], answer["flush_lsn"], answer["commit_lsn"]) for answer in found]
 
     async def at_safekeepers(self, state: State, project: Project, timeline_id: str) -> list[Any]:
-        """Its status at a majority of its safekeepers. Raises NodeError."""
+        """Return the timeline's status from a majority of its safekeepers. Raises NodeError."""
         members = project.timelines[timeline_id].safekeepers
         path = f"tenant/{project.tenant}/timeline/{timeline_id}"
         urls = {node_id: f"{safekeeper_url(state.safekeepers[node_id])}/{path}" for node_id in members}
@@ -318,7 +322,10 @@ class TimelineKeeper:
         return catalog
 
     async def source_state(self, state: State, project: Project, timeline_id: str, lsn: str) -> SourceState | None:
-        """What a logical follower had noted last at an LSN; None if its source has no unreplicated data. Raises NodeError."""
+        """Return the note that a logical follower had last written at an LSN, or None if its source has no unreplicated data.
+
+        Raises NodeError.
+        """
         url = f"{self.tenant_url(state, project)}/timeline/{timeline_id}/source_state"
         note = (await self._pageserver("GET", f"{url}?lsn={quote(lsn, safe='')}"))["note"]
         try:
@@ -333,7 +340,7 @@ class TimelineKeeper:
         return list(found["lacking"])
 
     async def commit_time(self, state: State, project: Project, timeline_id: str, lsn: str = "") -> float:
-        """Of the last commit up to an LSN, or of all that the pageserver has. Raises NodeError."""
+        """Return the time of the last commit up to an LSN, or of the last commit that the pageserver has. Raises NodeError."""
         url = f"{self.tenant_url(state, project)}/timeline/{timeline_id}/get_timestamp_of_lsn"
         found = await self._pageserver("GET", f"{url}?lsn={quote(lsn or format_lsn(MAX_LSN), safe='')}")
         return datetime.fromisoformat(found).timestamp()
@@ -348,7 +355,7 @@ class TimelineKeeper:
 
 
 async def _ask_majority(calls: dict[int, Coroutine[Any, Any, Any]]) -> dict[int, Any]:
-    """What safekeepers answer, or the exceptions. When a majority has answered, the others have little time left to do so."""
+    """Return each safekeeper's answer or exception. Once a majority has answered, the others get only a short time more."""
     tasks = {asyncio.ensure_future(call): node_id for node_id, call in calls.items()}
     waiting: set[asyncio.Future[Any]] = set(tasks)
     try:

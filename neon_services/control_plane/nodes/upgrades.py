@@ -24,7 +24,7 @@ _STOP_TIMEOUT_S = 120.0
 
 
 class UpgradeWork:
-    """Of the upgrade that a project has under this operation."""
+    """Carries out the major upgrade that one operation of a project has begun."""
 
     def __init__(
         self, control_log: ControlLog, nodes: NodeClient, timelines: TimelineKeeper, computes: Computes, ids: tuple[str, str]
@@ -34,7 +34,10 @@ class UpgradeWork:
         self._project_id, self._operation = ids
 
     def find(self, state: State) -> tuple[Project, Upgrade]:
-        """Raises Refused or Missing when it cannot go on."""
+        """Return the project and its upgrade.
+
+        Raises Refused or Missing if the upgrade was interrupted or the branch was restored.
+        """
         project = state.project(self._project_id)
         upgrade = project.upgrade
         if upgrade is None or upgrade.operation != self._operation:
@@ -44,7 +47,7 @@ class UpgradeWork:
         return project, upgrade
 
     async def keep_lease(self) -> None:
-        """Until cancelled."""
+        """Renew the upgrade's lease in the log until cancelled."""
         await keep_lease(self._log, f"the upgrade in {self._project_id}", lambda state: self.find(state)[1], LEASE_S)
 
     async def pause_writes(self) -> str:
@@ -68,7 +71,7 @@ class UpgradeWork:
         return await self.last_lsn()
 
     async def last_lsn(self) -> str:
-        """Of the old timeline, with all acknowledged commits."""
+        """Return the old timeline's commit LSN, which covers all acknowledged commits."""
         project, upgrade = self.find(self._log.state)
         return await self._timelines.last_commit(self._log.state, project, upgrade.source, may_wake=not upgrade.paused)
 

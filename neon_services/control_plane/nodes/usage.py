@@ -18,7 +18,7 @@ _PAGES_MAX = 50
 
 
 async def ask_compute_host(nodes: NodeClient, name: str, host: ComputeHost, changed_within_s: int | None = None) -> HostUsage:
-    """With all meters, or those that have changed lately. Raises NodeError."""
+    """Return a compute host's usage, with all its meters or with those that have changed lately. Raises NodeError."""
     url = f"{host.url}/v1/usage?" + ("" if changed_within_s is None else f"changed_within_s={changed_within_s}&")
     meters: dict[str, Meter] = {}
     for _ in range(_PAGES_MAX):

@@ -31,7 +31,7 @@ T = TypeVar("T", str, int)
 
 
 class Wait(Enum):
-    """Why work stays on a node that fails it. The texts are for the log and for ``neon-admin status``."""
+    """A reason why work has to stay on a failed node. The log and ``neon-admin status`` show the values."""
 
     NO_HOST = "no other compute host answers"
     NO_ROOM = "no other compute host has its Postgres major, takes endpoints and has room"
@@ -113,7 +113,7 @@ def _reaches_pageserver(seen: Observations, name: str, node_id: int) -> bool:
 
 
 def fit_hosts(seen: Observations, members: Sequence[int], *, writes: bool = True) -> set[str]:
-    """Those on which work for these safekeepers can run now."""
+    """Return the compute hosts that work and reach these safekeepers."""
     working = (name for name, host in seen.hosts.items() if host.answers and host.fault is None)
     return {name for name in working if _reaches_safekeepers(seen, name, members, writes=writes)}
 
@@ -166,7 +166,10 @@ def has_ready_standby(seen: Observations, endpoint_id: str, endpoint: Endpoint) 
 
 
 def judge_endpoint(seen: Observations, project: Project, endpoint_id: str) -> Move[str] | Wait | None:
-    """Of an endpoint that should run. None: it stays, and an operator need not know why."""
+    """Decide whether an endpoint that should run has to move or to wait.
+
+    Return None if it stays and there is nothing to report.
+    """
     endpoint = project.endpoints[endpoint_id]
     host = seen.hosts[endpoint.compute_host]
     if not host.answers:
@@ -222,7 +225,7 @@ def _judge_proxies(seen: Observations, project: Project, endpoint: Endpoint) -> 
 
 
 def judge_reader(seen: Observations, project: Project, endpoint: Endpoint) -> Move[str] | None:
-    """Of an endpoint whose tenant stays where it is. If the pageserver itself is down, no other host reaches it either."""
+    """Return a move for an endpoint whose host cannot reach its pageserver, if another host can. Otherwise return None."""
     if not _is_cut_from_pageserver(seen, endpoint.compute_host, project.pageserver):
         return None
     reading = [name for name in seen.hosts if _reaches_pageserver(seen, name, project.pageserver)]
@@ -231,7 +234,7 @@ def judge_reader(seen: Observations, project: Project, endpoint: Endpoint) -> Mo
 
 
 def judge_start(seen: Observations, project: Project, endpoint: Endpoint, *, insists: bool) -> Move[str] | Wait | None:
-    """Of an endpoint that a client needs, and whose agent has not answered. None: it is too early to tell.
+    """Decide about an endpoint that a client needs and whose agent has not answered. Return None if it is too early to tell.
 
     A proxy ``insists`` when no other control plane reaches that host either.
     """
@@ -251,7 +254,10 @@ def judge_start(seen: Observations, project: Project, endpoint: Endpoint, *, ins
 
 
 def judge_follower(seen: Observations, project: Project, name: str, *, is_failing: bool) -> list[frozenset[str]]:
-    """Where the follower on this host is to go, if anywhere. ``is_failing``: its host has given no report for some time."""
+    """Return the hosts to which the follower on this host should move, best first, or an empty list if it stays.
+
+    ``is_failing`` means that its host has sent no report for some time.
+    """
     members, host = witnesses_of(project, project.follow.branch if project.follow else ""), seen.hosts[name]
     node, patience_s = seen.state.compute_hosts[name], seen.patience.standby_s
     if host.agent_down_s >= patience_s:
@@ -274,7 +280,7 @@ def is_gone(seen: Observations, name: str, members: Sequence[int]) -> bool:
 
 
 def objection_to_proxy(seen: Observations, proxy: str) -> str:
-    """Why clients would fail at this proxy, and not at another; empty if this control plane knows no reason."""
+    """Return why clients would fail at this proxy and not at another, or "" if this control plane knows no reason."""
     links = {name: seen.link(address_of(seen.state.compute_hosts[name]), proxy) for name in seen.hosts}
     serving = [name for name, host in seen.hosts.items() if host.answers and host.ports]
     cut = [name for name in serving if is_broken(links[name], seen.patience.standby_s)]
@@ -292,7 +298,7 @@ def may_hang(node: Probed) -> bool:
 
 
 def fit_pageservers(seen: Observations, members: Sequence[int]) -> set[int]:
-    """Those that can take a tenant with these safekeepers now."""
+    """Return the pageservers that work and reach a majority of these safekeepers."""
     working = (i for i, node in seen.pageservers.items() if node.answers and not may_hang(node) and node.fault is None)
     links = {i: seen.safekeeper_links(seen.state.pageservers[i], members) for i in working}
     return {i for i, found in links.items() if not members or is_majority(map(is_usable, found), members)}
@@ -340,7 +346,10 @@ def judge_tenant(seen: Observations, project: Project, readers: Collection[str])
 
 
 def _judge_readers(seen: Observations, project: Project, readers: Collection[str]) -> Move[int] | None:
-    """Of a pageserver that works. The tenant's move ends no session; only if that is not possible the endpoint moves."""
+    """Return a move for a tenant whose pageserver works but is cut off from a compute host, or None.
+
+    Moving the tenant ends no session, so it is tried before the endpoint moves.
+    """
     members, node = witnesses_of(project), seen.state.pageservers[project.pageserver]
     cut = [name for name in readers if _is_cut_from_pageserver(seen, name, project.pageserver)]
     if not cut or project.fixed or not seen.has_quorum(members):

@@ -78,7 +78,7 @@ class Witnesses:
             node.count()
 
     def send(self, seen: Observations, work: asyncio.TaskGroup) -> None:
-        """To be called every ``PERIOD_S``."""
+        """Ask the safekeepers and the agents about their links. The caller does this every ``PERIOD_S``."""
         state = seen.state
         watched = state.safekeepers if seen.hosts or seen.pageservers or _spans_machines(state) else {}
         self.safekeepers = {i: self.safekeepers.get(i) or Probed(is_untried=True) for i in watched}
