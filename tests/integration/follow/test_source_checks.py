@@ -101,7 +101,8 @@ def test_a_host_that_is_not_loopback_must_offer_tls(whole, follow, sources):
     """127.1 leads to loopback, and is not one of its known spellings."""
     source = sources.primary(ssl="off")
     (source.pgdata / "pg_hba.conf").write_text("local all all trust\nhost all,replication mover 127.0.0.1/32 md5\n")
-    source.sql("select pg_reload_conf()")
+    source.stop()  # a reload could still be under way when the file is written again
+    source.start()
     (source.pgdata / "pg_hba.conf").write_text((source.pgdata / "pg_hba.conf").read_text() + "hostssl all all all md5\n")
     assert read(source, read_logins).admitted == ["mover"]
     login = {"host": "127.1", "port": str(source.port), "user": "mover", "password": PASSWORD, "dbname": "shop"}
