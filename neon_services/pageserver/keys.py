@@ -93,7 +93,7 @@ def relation_of(hi: int, lo: int) -> RelTag:
 
 
 def of_relations(key_hi: U64Array, key_lo: U64Array) -> np.ndarray:
-    """Which keys are those of a relation fork's pages or size, as a mask."""
+    """Return a mask of the keys that hold a relation fork's pages or size."""
     has_relation = (key_hi & np.uint64(0xFF) != 0) | (key_lo >> np.uint64(40) != 0)
     return np.asarray((key_hi >> np.uint64(56) == 0) & has_relation)
 
@@ -104,12 +104,12 @@ def slru_directory(kind: int) -> Halves:
 
 
 def slru_block(kind: int, segment: int, block: int) -> Halves:
-    """One page of an SLRU; ``block`` counts within the segment."""
+    """Return the key of an SLRU page. ``block`` counts within the segment."""
     return make_key(1, kind, 1, segment, 0, block)
 
 
 def slru_page(kind: int, page: int) -> Halves:
-    """One page of an SLRU by its number in the whole SLRU."""
+    """Return the key of an SLRU page, given its number in the whole SLRU."""
     return slru_block(kind, page // SLRU_PAGES_PER_SEGMENT, page % SLRU_PAGES_PER_SEGMENT)
 
 
@@ -124,7 +124,7 @@ def twophase_file(xid: int) -> Halves:
 
 
 def open_transaction_slot(number: int) -> Halves:
-    """Ours: locks and subtransactions of one open transaction."""
+    """Return the key of the locks and subtransactions of one open transaction. Upstream Neon has no such key."""
     return make_key(3, 0, 0, 0, 1, number)
 
 

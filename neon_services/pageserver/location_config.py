@@ -121,7 +121,9 @@ def check_tenant_conf(table: Any, where: str) -> dict[str, Any]:
 
 
 def _duration(text: Any, where: str) -> str:
-    """Without a fraction, which an earlier release could not read from ``config-v1`` after a rollback."""
+    """Validate a duration and return it without a fraction, which an earlier release could not read from ``config-v1`` after a
+    rollback.
+    """
     seconds = convert(text, Seconds, where)
     return f"{round(seconds * 1000)}ms" if "." in text else text
 
@@ -149,7 +151,10 @@ class TenantConf:
 
     @property
     def eviction_policy(self) -> tuple[float, float] | None:
-        """After how many seconds without a read a layer is evicted, and how often that is looked at; None: never."""
+        """Return the seconds without a read after which a layer is evicted, and the period of that check.
+
+        Return None if idle layers are never evicted.
+        """
         policy = self.values["eviction_policy"]
         if policy["kind"] != "LayerAccessThreshold":
             return None
@@ -158,7 +163,7 @@ class TenantConf:
 
 @dataclass(frozen=True, slots=True)
 class LocationConf:
-    """One tenant shard on this node."""
+    """The mode, generation and settings of one tenant shard on this node."""
 
     mode: str  #: one of ATTACH_MODES or "Secondary"
     generation: int | None
@@ -173,12 +178,12 @@ class LocationConf:
         return self.mode in ATTACH_MODES
 
     def with_overrides(self, overrides: dict[str, Any]) -> "LocationConf":
-        """The same location with other settings."""
+        """Return a copy of this location with other tenant settings."""
         return dataclasses.replace(self, tenant_conf=overrides)
 
     @classmethod
     def from_request(cls, body: dict[str, Any]) -> "LocationConf | None":
-        """From the body of PUT location_config; None means Detached. Raises ApiError 400 saying what is wrong."""
+        """Parse the body of PUT location_config. Return None for Detached. Raises ApiError 400 saying what is wrong."""
         mode = body.get("mode")
         if mode not in (*ATTACH_MODES, "Secondary", "Detached"):
             raise ApiError(400, f"mode must be one of {', '.join(ATTACH_MODES)}, Secondary, Detached, not {mode!r}")

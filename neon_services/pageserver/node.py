@@ -93,7 +93,7 @@ async def _return_free_memory(memory: LayerMemory) -> None:
 
 
 class PageserverNode:
-    """Everything that one pageserver process runs."""
+    """All components that one pageserver process runs."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -155,7 +155,10 @@ class PageserverNode:
         self._tasks: list[asyncio.Task[None]] = []
 
     def _has_room_for_copy(self, size: int) -> bool:
-        """With a margin below where eviction begins, or the same layers would be evicted and downloaded in turns."""
+        """Return whether a layer of this size fits on the disk with a margin below the eviction threshold.
+
+        Without the margin, the same layers would be evicted and downloaded in turns.
+        """
         used, available = self.environment.disk.usage(self.settings.tenants_dir)
         size += (used + available) // 20
         return size < available and not self.settings.disk_limits.excess_bytes(used + size, available - size)
@@ -388,7 +391,9 @@ def _join(halves: tuple[int, int]) -> int:
 
 
 def registration(settings: Settings) -> dict[str, Any] | None:
-    """What the control plane is told about this node, from ``metadata.json`` beside the settings; None without that file."""
+    """Return this node's registration for the control plane, from ``metadata.json`` beside the settings, or None without that
+    file.
+    """
     path = settings.config_dir / "metadata.json"
     try:
         metadata = json.loads(path.read_text())

@@ -57,7 +57,7 @@ class DiskLimits:
     enabled: bool = True
 
     def excess_bytes(self, used: int, available: int) -> int:
-        """How much should go; 0 when all is well."""
+        """Return how many bytes should be evicted, or 0 if the disk is within the limits."""
         if not self.enabled:
             return 0
         return max(0, used - (used + available) * self.max_usage_pct // 100, self.min_avail_bytes - available)
@@ -65,7 +65,7 @@ class DiskLimits:
 
 @dataclass(slots=True)
 class Settings:
-    """What the process needs to know; durations in seconds, sizes in bytes."""
+    """The settings of the pageserver process. Durations are in seconds, and sizes in bytes."""
 
     workdir: Path
     config_dir: Path

@@ -78,7 +78,7 @@ class HistoryApi:
         return await self._rewrite(await self._timeline_of(request), request, by_default=True)
 
     async def resume_compaction(self, request: web.Request) -> web.Response:
-        """After a failed verification. The answer has that failure, or null."""
+        """Resume compaction after a failed verification. The response has that failure, or null."""
         verifier = (await self._timeline_of(request)).verifier
         if failure := verifier.failure:
             await verifier.resume()

@@ -53,7 +53,7 @@ _TENANTS_COUNTED_PER_S = 300
 
 
 class ApiServices(Protocol):
-    """What the API needs from the layers above the engine."""
+    """The services that the management API needs from the code above the storage engine."""
 
     async def timeline_extra(self, timeline: Timeline, query: dict[str, str]) -> dict[str, Any]:
         """Fields of TimelineInfo about WAL receiving and logical size."""
@@ -79,7 +79,7 @@ class ManagementApi:
         keys: KeyRing | None = None,
         problems: Callable[[], list[Problem]] = list,
     ) -> None:
-        """Without ``keys`` nobody is asked for a token."""
+        """Create the API. Without ``keys``, requests need no authentication."""
         self._tenants = tenants
         self._counts, self._count_at = dict[str, int](), 0.0
         self._services = services
@@ -239,7 +239,7 @@ class ManagementApi:
         return json_response(None)
 
     async def scan_remote_storage(self, request: web.Request) -> web.Response:
-        """Which generations have written; 404 when there is nothing of the tenant."""
+        """Report the tenant's generation in remote storage, or 404 if the tenant has no data there."""
         shard = _shard(request)
         generation = await self._tenants.remote_generation(shard)
         if generation is None:

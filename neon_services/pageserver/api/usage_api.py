@@ -46,7 +46,6 @@ class UsageApi:
         self._measuring: asyncio.Task[None] | None = None
 
     def routes(self) -> list[web.RouteDef]:
-        """Both."""
         return [
             web.post("/v1/usage", scoped(Needs.SERVICE, self.usage)),
             web.put("/v1/recovery_drill", scoped(Needs.SERVICE, self.record_drill)),

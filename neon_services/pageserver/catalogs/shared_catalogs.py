@@ -26,7 +26,7 @@ _TOAST_POINTER_SIZE = 18
 
 
 async def read_shared_catalogs(timeline: Timeline, lsn: Lsn) -> StoredCatalog:
-    """Raises CorruptionError, and GarbageCollected below the retained history."""
+    """Return the roles and databases at an LSN. Raises CorruptionError, and GarbageCollected below the retained history."""
     with timeline.retention_at(lsn).reading(lsn):
         files = parse_relation_map(await timeline.get(*keys.relation_map(keys.GLOBAL_TABLESPACE, 0), lsn))
         role_rows, member_rows, database_rows = [
@@ -52,7 +52,10 @@ async def read_shared_catalogs(timeline: Timeline, lsn: Lsn) -> StoredCatalog:
 
 
 async def stand_in_superuser(timeline: Timeline, lsn: Lsn) -> str | None:
-    """In data of an outside Postgres that lack cloud_admin, the oldest superuser that can log in."""
+    """Return the oldest superuser that can log in if the data, from an outside Postgres, lack cloud_admin.
+
+    Otherwise return None.
+    """
     names = [role.name for role in (await read_shared_catalogs(timeline, lsn)).roles if role.superuser and role.can_login]
     return None if "cloud_admin" in names else next((name for name in names if re.fullmatch(PLAIN_ROLE, name)), None)
 
@@ -62,7 +65,7 @@ def decode_name(padded: bytes) -> str:
 
 
 def _with_members(roles: set[int], memberships: list[tuple[int, ...]]) -> set[int]:
-    """These roles with their direct and indirect members."""
+    """Return the given roles and all their direct and indirect members."""
     members: dict[int, list[int]] = {}
     for role, member in memberships:
         members.setdefault(role, []).append(member)

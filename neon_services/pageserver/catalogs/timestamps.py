@@ -46,7 +46,7 @@ def _oldest_first(segments: list[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 async def commit_times_us(timeline: Timeline, lsn: Lsn, last_pages: int = _PAGES) -> list[int]:
-    """When the newest commit of each of the last pages was, in microseconds since 1970, the newest page last.
+    """Return the time of the newest commit on each of the last clog pages, in microseconds since 1970, the newest page last.
 
     After a clock was ahead, an earlier page may have a later time than the last one.
     """
@@ -66,7 +66,7 @@ async def commit_times_us(timeline: Timeline, lsn: Lsn, last_pages: int = _PAGES
 
 
 async def newest_commit_us(timeline: Timeline, lsn: Lsn) -> int | None:
-    """When the newest commit at an LSN was, in microseconds since 1970; None when no page tells."""
+    """Return the time of the newest commit as of an LSN, in microseconds since 1970, or None if no page records it."""
     if reading := await read_clock(timeline, lsn):
         return reading[0] + _UNIX_EPOCH_TO_2000_US
     return max(await commit_times_us(timeline, lsn, _SEGMENTS * SLRU_PAGES_PER_SEGMENT), default=None)

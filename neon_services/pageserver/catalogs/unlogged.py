@@ -24,9 +24,10 @@ _DEPEND_ROW = struct.Struct("<II4xII")  # classid, objid, refclassid, refobjid
 
 
 async def lacking_unlogged(timeline: Timeline, lsn: Lsn) -> list[str]:
-    """Each as DATABASE.SCHEMA.NAME. Only a clean stop at this LSN has stored their contents.
+    """Return the unlogged relations whose contents are missing, as DATABASE.SCHEMA.NAME.
 
-    DATABASE.* stands for those of a database whose catalogs cannot be read. Raises the errors of reads.
+    Only a clean shutdown at this LSN has stored their contents. DATABASE.* stands for the relations of a database whose
+    catalogs cannot be read. Raises the errors of reads.
     """
     with timeline.retention_at(lsn).reading(lsn):
         mark = await read_aux_file(timeline, CLEAN_STOP, lsn)

@@ -23,7 +23,10 @@ _RECORDS_PER_LOOK = 100  # applying so many costs far more than a look at the co
 
 @dataclass(slots=True)
 class Books:
-    """Of one timeline. Apart from the planner, they are used only under ``Timeline.rewrite_layers``."""
+    """The compaction and garbage collection state of one timeline.
+
+    Apart from the planner, it is used only under ``Timeline.rewrite_layers``.
+    """
 
     lock: threading.Lock  #: of the planner; shared with ancestors and branches, because a layout reads the ancestor's
     garbage: GarbageFinder = field(default_factory=GarbageFinder)
@@ -33,7 +36,7 @@ class Books:
     _records_read: int = 0
 
     def follow(self, listing: LayerTree[LayerMetadata], ancestor: Layout | None) -> Planner:
-        """The planner for these layers. The caller holds the lock."""
+        """Return the planner, brought up to date with the listed layers. The caller holds the lock."""
         planner, self._planner = self._planner, None  # after a failure, a new one is made
         if planner is None or planner.layout.ancestor is not ancestor:
             planner = Planner(Layout(((name, x.file_size) for name, x in listing.items()), ancestor))
@@ -44,7 +47,10 @@ class Books:
         return planner
 
     def read_lately(self, view: LayerView, records_read: int) -> list[LayerName]:
-        """The layers that reads have taken records from. Of many layers none, until the reads have paid for the look."""
+        """Return the layers that reads have taken records from.
+
+        If the view has many layers, return an empty list until enough records were read to justify another scan.
+        """
         if len(view.layers) > _FEW_LAYERS and records_read - self._records_read < _RECORDS_PER_LOOK * len(view.layers):
             return []
         self._records_read = records_read
@@ -55,7 +61,7 @@ _books: "weakref.WeakKeyDictionary[Timeline, Books]" = weakref.WeakKeyDictionary
 
 
 def books_of(timeline: Timeline) -> Books:
-    """For the event loop only."""
+    """Return the timeline's ``Books``, creating them on first use. Call this only on the event loop."""
     if timeline not in _books:
         lock = threading.Lock()
         for level in reversed(timeline.lineage()):
@@ -64,7 +70,7 @@ def books_of(timeline: Timeline) -> Books:
 
 
 def planner_of(timeline: Timeline) -> AbstractContextManager[Planner]:
-    """The event loop calls this. A thread enters the result, and meanwhile has the planner, brought up to date."""
+    """Return a context manager that gives a thread the timeline's up-to-date planner. Call this on the event loop."""
     return _followed([(books_of(level), level.layer_map) for level in reversed(timeline.lineage())])
 
 
@@ -79,7 +85,7 @@ def _followed(levels: list[tuple[Books, LayerMap]]) -> Iterator[Planner]:
 
 
 class RecordsRead(Mapping[LayerName, int]):
-    """How many records reads have taken from each layer of a view."""
+    """Maps each layer of a view to the number of records that reads have taken from it."""
 
     def __init__(self, view: LayerView) -> None:
         self._layers = view.layers

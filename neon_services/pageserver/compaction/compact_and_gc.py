@@ -54,7 +54,7 @@ def timelines_at_once() -> int:
 
 
 async def maintain(timeline: Timeline, without_images: set[int] | None = None) -> bool:
-    """Carry out the next steps; False when there is nothing to do.
+    """Carry out the timeline's next compaction steps. Return False if there is nothing to do.
 
     A partition of which no image can be made is added to ``without_images``, and passed over as long as it is there.
     """
@@ -103,7 +103,7 @@ async def _forget(timeline: Timeline, horizon_bytes: int) -> list[Layer]:
 
 
 async def _cutoff(timeline: Timeline, horizon_bytes: int) -> Lsn:
-    """The oldest LSN that must stay readable, by bytes of WAL and by time."""
+    """Return the oldest LSN that must stay readable, given the retention limits in bytes of WAL and in time."""
     present, arrivals, end = timeline.retention.cutoff_lsn, timeline.wal_arrivals, timeline.disk_consistent_lsn
     by_size = min(timeline.last_record_lsn - horizon_bytes, end)
     interval_s = timeline.conf.seconds("pitr_interval")
@@ -139,7 +139,10 @@ async def _next_step(without_images: set[int], timeline: Timeline) -> bool:
 
 
 async def _side_by_side(calls: Iterable[Awaitable[T]]) -> list[T]:
-    """Raise the first failure only when all have ended, so that nothing still writes when the caller cleans up."""
+    """Await the calls concurrently and return their results.
+
+    Raise the first failure only when all have ended, so that nothing still writes when the caller cleans up.
+    """
     results = []
     for outcome in await asyncio.gather(*calls, return_exceptions=True):
         if isinstance(outcome, BaseException):
@@ -187,7 +190,7 @@ def _plan(
 
 @contextlib.contextmanager
 def _runner(environment: LayerEnvironment, size: int) -> Iterator[Callable[..., Awaitable[Any]]]:
-    """Carries out the blocking calls of a merge of so many bytes."""
+    """Yield a function that runs the blocking calls of a merge: in a thread, or in a worker process if the merge is large."""
     if size < _OWN_PROCESS_BYTES:
         yield partial(run_to_end, environment.rewriters)
         return
@@ -196,7 +199,7 @@ def _runner(environment: LayerEnvironment, size: int) -> Iterator[Callable[..., 
 
 
 async def _merge(timeline: Timeline, step: MergeLayers, workers: int = 1) -> None:
-    """One verification and one replacement cover the parts of all workers."""
+    """Merge the step's source layers. The output of all workers is verified once and replaces the sources at once."""
     started = time.monotonic()
     layer_map = timeline.layer_map
     sources = [layer_map.view.layers[name] for name in step.sources]

@@ -21,7 +21,7 @@ _PARTITIONS_AT_ONCE = 8
 
 
 async def detach_from_ancestor(timeline: Timeline) -> None:
-    """Return when the index in the bucket says that the timeline needs no other one."""
+    """Make the timeline independent of its ancestor, and return when the index in the bucket says so."""
     ancestor = timeline.ancestor
     if ancestor is None:
         await timeline.uploads.wait()  # the index of a concurrent detach may still be on its way
@@ -40,7 +40,7 @@ async def detach_from_ancestor(timeline: Timeline) -> None:
 
 
 def _with_branches(timeline: Timeline) -> list[Timeline]:
-    """A timeline, its branches, and theirs: all whose reads may come through it."""
+    """Return the timeline and all its descendants, which are the timelines whose reads may pass through it."""
     return [timeline, *(reader for branch in timeline.branches for reader in _with_branches(branch))]
 
 
@@ -59,7 +59,7 @@ async def _inherit(timeline: Timeline) -> None:
 
 
 async def _inherit_from(key: int, timeline: Timeline) -> int:
-    """Of some partitions; the key at which they end."""
+    """Write the inherited images of the next few partitions from ``key`` on, and return the key at which they end."""
     if timeline.ancestor is None:  # a request that came earlier has finished meanwhile
         return KEY_MAX
     present = await run_to_end(timeline.layer_map.environment.writers, partitions_of, timeline)

@@ -19,7 +19,7 @@ from neon_services.pageserver.layers.names import LayerName
 
 
 class GarbageFinder:
-    """Of one timeline. It refers to no layer, which would delay that layer's deletion."""
+    """Finds the unreachable layers of one timeline. It holds no reference to a layer, which would delay the layer's deletion."""
 
     def __init__(self) -> None:
         self._seen: LayerTree[LayerMetadata] | None = None
@@ -30,7 +30,10 @@ class GarbageFinder:
     def find(
         self, view: LayerView, listing: LayerTree[LayerMetadata], cutoff_lsn: Lsn, kept_lsns: Iterable[Lsn]
     ) -> list[Layer]:
-        """As ``LayerView.unreachable``, oldest first. ``listing`` has the layers of the view; the cutoff never falls."""
+        """Return the same layers as ``LayerView.unreachable``, oldest first.
+
+        ``listing`` has the layers of the view. The cutoff must never fall between calls.
+        """
         seen, self._seen = self._seen, None  # after a failure, all layers are looked at
         kept = {lsn for lsn in kept_lsns if lsn < cutoff_lsn}
         suspects = (
@@ -54,7 +57,7 @@ class GarbageFinder:
         return sorted(removable, key=lambda layer: (layer.name.lsn_start, layer.name))
 
     def _sweep(self, view: LayerView, cutoff_lsn: Lsn) -> set[LayerName]:
-        """The suspects among all layers."""
+        """Scan all layers, and return those that may be garbage."""
         self._images = []
         for name in view.layers:
             if name.is_image and name.lsn_start > cutoff_lsn:
@@ -62,7 +65,7 @@ class GarbageFinder:
         return {name for name in view.layers if name.is_l0}.union(layer.name for layer in view.unreachable(cutoff_lsn, ()))
 
     def _changed(self, view: LayerView, added: list[tuple[LayerName, LayerMetadata]], cutoff_lsn: Lsn) -> set[LayerName]:
-        """The suspects after these layers were added, and the cutoff has moved."""
+        """Return the layers that may be garbage now that layers were added and the cutoff has moved."""
         suspects = set(self._suspects)
         for name, _ in added:
             if name.is_image:
@@ -77,7 +80,10 @@ class GarbageFinder:
 
 
 def _reader(view: LayerView, layer: Layer, lsns: list[Lsn]) -> Lsn | None:
-    """One of the LSNs at which a read looks into the layer. The first is the highest, and is preferred in each interval."""
+    """Return one of the LSNs at which a read looks into the layer, or None.
+
+    ``lsns[0]`` is the highest, and is preferred in each key interval.
+    """
     name = layer.name
     later = [lsn for lsn in lsns if lsn >= name.lsn_start]
     area = LayerName.delta(name.key_start, name.key_end, name.lsn_start, Lsn(lsns[0] + 1))
@@ -85,7 +91,7 @@ def _reader(view: LayerView, layer: Layer, lsns: list[Lsn]) -> Lsn | None:
 
 
 def _intervals(view: LayerView, area: LayerName) -> Iterator[Interval]:
-    """Of the layers in an area, in key order. The first ones cost no more when the area is wide."""
+    """Yield the key intervals of the layers in an area, in key order. The first intervals cost no more when the area is wide."""
     following = view.overlapping(area)  # by their first key
     key, covering, upcoming = area.key_start, list[Layer](), next(following, None)
     while key < area.key_end:

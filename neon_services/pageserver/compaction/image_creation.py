@@ -47,7 +47,7 @@ _BLOCK = np.uint64(0xFFFF_FFFF)
 
 
 def partitions_of(timeline: Timeline) -> list[Partition]:
-    """The partitions of a timeline as its layers and its ancestors' say. Takes time: threads may call it."""
+    """Compute a timeline's partitions from its layers and those of its ancestors. This is slow; threads may call it."""
     layout = None
     for level in reversed(timeline.lineage()):
         layout = Layout(((name, x.file_size) for name, x in level.layer_map.listing.items()), layout)
@@ -55,7 +55,10 @@ def partitions_of(timeline: Timeline) -> list[Partition]:
 
 
 async def create_image_layers(timeline: Timeline) -> list[Layer]:
-    """Flush, then write image layers of everything at ``disk_consistent_lsn``; the new layers, on their way up."""
+    """Flush, then write image layers of all keys at ``disk_consistent_lsn``.
+
+    Return the new layers, which may still be uploading.
+    """
     return await timeline.rewrite_layers(_image_everything)
 
 
@@ -89,7 +92,10 @@ async def rewrite_shrunk(timeline: Timeline) -> None:
 
 
 def _shrunk(turn: AbstractContextManager[Planner], sizes: Mapping[RelTag, int], lsn: Lsn) -> list[tuple[Partition, int]]:
-    """Each partition with the number of its live pages. Those inside one relation are full, and are not looked at."""
+    """Return the partitions whose image is mostly dead pages, each with its number of live pages.
+
+    Partitions inside one relation are full, and are skipped.
+    """
     firsts = ((keys.relation_block(tag, 0), blocks) for tag, blocks in sizes.items())
     extents = sorted((high << 64 | low, (high << 64 | low) + blocks) for (high, low), blocks in firsts)
     starts, found = [start for start, _ in extents], []
@@ -142,13 +148,13 @@ async def write_images(timeline: Timeline, key_start: int, key_end: int, lsn: Ls
 
 
 def remove_files(timeline: Timeline, layers: list[Layer]) -> None:
-    """Of new layers that are not wanted after all."""
+    """Delete the local files of new layers that will not be used."""
     for layer in layers:
         timeline.layer_map.environment.disk.unlink(layer.path)
 
 
 async def _existing(timeline: Timeline, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> np.ndarray:
-    """Which keys are not pages beyond the end of their relation, as a mask."""
+    """Return a mask that is false for the keys of pages beyond the end of their relation."""
     block = key_lo & _BLOCK
     is_block = keys.of_relations(key_hi, key_lo)
     fork_hi, fork_lo = key_hi[is_block], key_lo[is_block] | _BLOCK
@@ -196,7 +202,7 @@ async def _write_one(timeline: Timeline, name: LayerName, key_hi: U64Array, key_
 async def _prepare(
     timeline: Timeline, writer: ImageLayerWriter, hi: U64Array, lo: U64Array, reading: asyncio.Lock
 ) -> Callable[[], None]:
-    """Read the values of some keys; the blocking call that adds them to the layer."""
+    """Read the values of some keys, and return the blocking call that adds them to the layer."""
     lsn = writer.name.lsn_start
     if are_pages(hi, lo).all():
         pages, stored = np.empty((len(hi), _PAGE_BYTES), np.uint8), np.zeros(len(hi), np.uint32)

@@ -24,18 +24,18 @@ class KeyRanges(Generic[V]):
         return self._values.get(keys, ())
 
     def over(self, key: int) -> list[KeyRange]:
-        """The ranges that have the key."""
+        """Return the ranges that contain the key."""
         return [x for bits, filed in self._by_prefix.items() for x in filed.get(key >> bits, ()) if x[0] <= key < x[1]]
 
     def setdefault(self, keys: KeyRange) -> list[V]:
-        """The list of a range, to which the caller adds a value."""
+        """Return a range's list of values, creating it if necessary. The caller must add a value to it."""
         if keys not in self._values:
             bits = _differing_bits(keys)
             self._by_prefix.setdefault(bits, {}).setdefault(keys[0] >> bits, []).append(keys)
         return self._values.setdefault(keys, [])
 
     def remove(self, keys: KeyRange, value: V) -> None:
-        """A range goes with its last value."""
+        """Remove a value from a range, and remove the range if that was its last value."""
         self._values[keys].remove(value)
         if not self._values[keys]:
             del self._values[keys]

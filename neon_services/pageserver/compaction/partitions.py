@@ -44,12 +44,12 @@ class Partition:
 
     @property
     def size(self) -> int:
-        """The bytes of the image and what lies above it."""
+        """Return the size in bytes of the image and the deltas above it."""
         return self.image_bytes + sum(size for _, size in self.deltas)
 
     @property
     def last_lsn(self) -> Lsn:
-        """The last LSN that the layers of this timeline cover here; invalid without any."""
+        """Return the last LSN that this timeline's layers cover in the partition, or the invalid LSN if it has no layers."""
         return Lsn(self.deltas[-1][0].lsn_end - 1) if self.deltas else self.image_lsn
 
 
@@ -79,7 +79,7 @@ class Layout:
 
     @classmethod
     def of_partitions(cls, found: Sequence[Partition]) -> "Layout | None":
-        """An ancestor with these; None without any."""
+        """Return a layout with these partitions for use as an ancestor, or None if there are no partitions."""
         return cls((LayerName.image(x.key_start, x.key_end, Lsn(1)), x.image_bytes) for x in found) if found else None
 
     # -- questions
@@ -91,7 +91,7 @@ class Layout:
         return map(self.partition, range(len(self)))
 
     def number(self, key: int) -> int:
-        """Of the partition that has the key; ``len`` for the end of all keys."""
+        """Return the index of the partition that contains the key, or ``len(self)`` for the end of the key space."""
         return bisect_right(self.edges, key) - 1
 
     def partition(self, number: int) -> Partition:
@@ -102,11 +102,11 @@ class Layout:
         return Partition(*keys, image[0].lsn_start, image[1], self.deltas(keys))
 
     def deltas(self, keys: KeyRange) -> list[SizedLayer]:
-        """The live ones with exactly this range, oldest first."""
+        """Return the live delta layers with exactly this key range, oldest first."""
         return [layer for layer in self._live.get(keys) if not layer[0].is_image]
 
     def ranges_over(self, key: int) -> list[KeyRange]:
-        """Of the live layers that have the key."""
+        """Return the key ranges of the live layers that contain the key."""
         return self._live.over(key)
 
     def is_stack(self, keys: KeyRange) -> bool:
@@ -117,14 +117,17 @@ class Layout:
         return any(key in keys and self.is_stack(keys) for near in (key - 1, key) for keys in self._live.over(near))
 
     def _newest_image(self, start: int, end: int) -> SizedLayer | None:
-        """Of a range that no live layer cuts."""
+        """Return the newest image layer over a key range, or None. No live layer may begin or end inside the range."""
         # a live image of exactly these keys has no newer one above it
         images = [layer for layer in self._live.get((start, end)) if layer[0].is_image]
         images = images or [layer for keys in self._live.over(start) for layer in self._live.get(keys) if layer[0].is_image]
         return max(images, key=_age, default=None)
 
     def _inherited_bytes(self, start: int, end: int) -> int:
-        """Of the ancestor's partitions with any of these keys. No recursion: there may be hundreds of ancestors."""
+        """Return the image size of the ancestor's partitions that overlap the key range.
+
+        This does not recurse, because there may be hundreds of ancestors.
+        """
         total, ranges, level = 0, Counter([(start, end)]), self.ancestor
         while ranges and level is not None:
             without_image = Counter[KeyRange]()
@@ -138,12 +141,12 @@ class Layout:
         return total
 
     def _own_ranges(self, start: int, end: int) -> Iterator[KeyRange]:
-        """Between neighbouring edges of live layers, those with any of these keys."""
+        """Return the ranges between neighbouring edges of live layers that overlap the given key range."""
         own = self._own_edges
         return ((own[n], own[n + 1]) for n in range(max(0, bisect_right(own, start) - 1), bisect_left(own, min(end, KEY_MAX))))
 
     def _is_covered(self, layer: SizedLayer) -> bool:
-        """Whether newer images have all its keys."""
+        """Return whether newer images cover all keys of the layer."""
         return all(
             any(x[0].is_image and _age(x) > _age(layer) for keys in self._live.over(start) for x in self._live.get(keys))
             for start, _ in self._own_ranges(*_keys(layer[0]))
@@ -152,7 +155,10 @@ class Layout:
     # -- changes
 
     def change(self, added: Iterable[SizedLayer] = (), removed: Iterable[LayerName] = ()) -> None:
-        """Follow these changes, and those that the ancestor's layout has had. An added layer replaces one of its name."""
+        """Apply these layer changes, and any changes of the ancestor's layout.
+
+        An added layer replaces a layer of the same name.
+        """
         if self.ancestor is not None and self.ancestor._version != self._ancestor_version:
             self._cut_all()
         for layer in added:  # first, so that an image is dead when it is removed
@@ -197,20 +203,23 @@ class Layout:
         self._update_around(layer[0])
 
     def _ranges_in(self, name: LayerName) -> set[KeyRange]:
-        """Of the live layers that have a key in common with an image; none for a delta, which changes no other layer."""
+        """Return the key ranges of the live layers that overlap an image.
+
+        For a delta, which changes no other layer, return none.
+        """
         if not name.is_image:
             return set()
         return {keys for start, _ in self._own_ranges(*_keys(name)) for keys in self._live.over(start)}
 
     def _add_range(self, keys: KeyRange) -> None:
-        """For the first live layer with exactly these keys."""
+        """Register the edges of a key range when its first live layer is added."""
         for edge in keys:
             self._edge_uses[edge] += 1
             if self._edge_uses[edge] == 1:
                 insort(self._own_edges, edge)
 
     def _remove_range(self, keys: KeyRange) -> None:
-        """For the last live layer with exactly these keys."""
+        """Release the edges of a key range when its last live layer is removed."""
         for edge in keys:
             self._edge_uses[edge] -= 1
             if not self._edge_uses[edge]:
@@ -244,7 +253,7 @@ class Layout:
         self._ancestor_version = -1 if self.ancestor is None else self.ancestor._version
 
     def _cut(self, start: int, end: int) -> list[int]:
-        """Where partitions begin between two neighbouring edges of live layers."""
+        """Return the keys at which partitions begin between two neighbouring edges of live layers."""
         if self.ancestor is None:
             return [start]
         inherited, layers = self.ancestor.edges, self._live.get((start, end))
@@ -257,7 +266,7 @@ class Layout:
 
 
 def partitions(layers: Iterable[SizedLayer], inherited: Sequence[Partition] = ()) -> list[Partition]:
-    """The partitions of a timeline with these layers, in key order; ``inherited`` are its ancestor's."""
+    """Return the partitions of a timeline with these layers, in key order. ``inherited`` are its ancestor's partitions."""
     return list(Layout(layers, Layout.of_partitions(inherited)))
 
 
@@ -266,13 +275,13 @@ def _keys(name: LayerName) -> KeyRange:
 
 
 def _age(layer: SizedLayer) -> tuple[Lsn, bool, int, int, Lsn]:
-    """Orders layers from old to new; of images at one LSN, the one of joined partitions is the newest."""
+    """Return a key that sorts layers from old to new. Among images at one LSN, the image of joined partitions is the newest."""
     name, _ = layer
     return name.lsn_end, name.is_image, name.key_end - name.key_start, name.key_start, name.lsn_start
 
 
 def _live(layers: list[SizedLayer]) -> list[SizedLayer]:
-    """Those that newer images do not cover completely, newest first."""
+    """Return the layers that newer images do not cover completely, newest first."""
     number = {edge: n for n, edge in enumerate(sorted({edge for x, _ in layers for edge in (x.key_start, x.key_end)}))}
     covered, live = bytearray(len(number)), []
     for name, size in sorted(layers, key=_age, reverse=True):

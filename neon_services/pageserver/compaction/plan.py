@@ -40,7 +40,7 @@ RECORDS_READ_MIN = 100_000  #: fewer are not worth another object in the bucket
 
 @dataclass(frozen=True, slots=True)
 class MergeLayers:
-    """Write the rows of these deltas, oldest first, as one delta between each two edges."""
+    """A step that rewrites the rows of some deltas, listed oldest first, as one delta between each two edges."""
 
     sources: tuple[LayerName, ...]
     edges: tuple[int, ...]  #: of partitions, and of the stacks below
@@ -48,7 +48,9 @@ class MergeLayers:
     widths: tuple[int, ...] = ()
 
     def grouped(self, fanout: int, blocks: Iterable[tuple[int, int]]) -> tuple[int, ...]:
-        """Fewer edges. ``blocks``: the first and last key of each index block of the sources.
+        """Return the edges that remain when neighbouring ranges are joined.
+
+        ``blocks`` has the first and last key of each index block of the sources.
 
         A range with a large share of them stays alone, so that a bulk load does not pass through every level.
         """
@@ -74,7 +76,7 @@ class MergeLayers:
 
 @dataclass(frozen=True, slots=True)
 class CreateImages:
-    """Write images of a key range at an LSN."""
+    """A step that writes images of a key range at an LSN."""
 
     key_start: int
     key_end: int
@@ -92,12 +94,12 @@ class Plan:
 
 
 def plan(layers: Iterable[SizedLayer], inherited: Sequence[Partition], **settings: Any) -> Step | None:
-    """The first step of a new planner, or None when all is well."""
+    """Return the first step that a new planner would take, or None if no compaction is due."""
     return next(iter(Planner(Layout(layers, Layout.of_partitions(inherited))).plan(**settings).steps), None)
 
 
 class Planner:
-    """Of one timeline, whose layout the caller keeps up to date."""
+    """Plans the compaction of one timeline. The caller keeps the layout up to date."""
 
     def __init__(self, layout: Layout) -> None:
         self.layout = layout
@@ -115,7 +117,7 @@ class Planner:
         read_lately: Iterable[LayerName] = (),
         failing: Container[LayerName] = (),
     ) -> Plan:
-        """All that can be done now.
+        """Return all compaction steps that can be carried out now.
 
         ``threshold`` layers of level 0 are merged; images should have ``target_bytes``. A ``fanout`` below 2 removes all wide
         deltas. Partitions that begin at the keys ``without_images`` get none. ``records_read`` says how many records of each
@@ -147,7 +149,10 @@ class Planner:
 def _due_below_level0(
     present: Layout, read: Mapping[LayerName, int], target_bytes: int, fanout: int, without_images: Collection[int]
 ) -> Iterator[tuple[Step, int]]:
-    """Each step with the number of deltas that wait for it; wider stacks first. Other ranges cease to count as changed."""
+    """Yield each due step with the number of deltas that wait for it, wider stacks first.
+
+    Ranges without a step cease to count as changed.
+    """
     taken: set[KeyRange] = set()
     for keys in sorted(present.changed_ranges, key=lambda keys: (present.number(keys[0]) - present.number(keys[1]), keys)):
         deltas = present.deltas(keys)
@@ -168,14 +173,14 @@ def _due_below_level0(
 
 
 def _oldest(deltas: list[SizedLayer], target_bytes: int, at_least: int) -> tuple[LayerName, ...]:
-    """As many as one merge takes."""
+    """Return the names of the oldest deltas, as many as one merge takes."""
     sizes = itertools.accumulate(size for _, size in deltas[:_MERGED_LAYERS_MAX])
     count = max(at_least, sum(size <= _MERGED_MAX * target_bytes for size in sizes))
     return tuple(name for name, _ in deltas[:count])
 
 
 def _split(present: Layout, keys: KeyRange, sources: tuple[LayerName, ...], fanout: int) -> MergeLayers:
-    """The merge of deltas with this range. It cuts no stack below them."""
+    """Plan the merge of the deltas that have this key range. The merge cuts no stack below them."""
     stacks, (first, last) = present.stacks, map(present.number, keys)
     edges, widths, at = [keys[0]], list[int](), first
     while at < last:
@@ -197,7 +202,10 @@ def _split(present: Layout, keys: KeyRange, sources: tuple[LayerName, ...], fano
 
 
 def _join(present: Layout, limit_bytes: int) -> CreateImages | None:
-    """One image for many neighbours that are small together, if there are such. Keys without any cease to count as changed."""
+    """Plan one image for many neighbouring partitions that are small together, or return None.
+
+    Keys near which nothing can be joined cease to count as changed.
+    """
     step, keys = None, sorted(present.changed_keys, reverse=True)
     while keys and not (step := _join_near(present, present.number(keys[-1]), limit_bytes)):
         keys.pop()
@@ -206,7 +214,7 @@ def _join(present: Layout, limit_bytes: int) -> CreateImages | None:
 
 
 def _join_near(present: Layout, number: int, limit_bytes: int) -> CreateImages | None:
-    """The first of those that have this partition or the one before."""
+    """Plan the first possible join that includes this partition or the one before it, or return None."""
     start, total = max(0, number - 1), 0
     while start and (total := total + present.partition(start).size) <= limit_bytes and not _is_barrier(present, start):
         start -= 1
@@ -226,7 +234,7 @@ def _join_near(present: Layout, number: int, limit_bytes: int) -> CreateImages |
 
 
 def _is_barrier(present: Layout, number: int) -> bool:
-    """Whether a partition is never joined with the one before."""
+    """Return whether a partition must never be joined with the one before it."""
     return present.edges[number] == RELATIONS_END or present.is_stack_edge(present.edges[number])
 
 

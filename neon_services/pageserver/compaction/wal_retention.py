@@ -13,7 +13,10 @@ log = logging.getLogger(__name__)
 
 
 async def needed_wal(timeline: Timeline) -> Lsn:
-    """Readers of its replication slots and, should layers be lost, the history that is kept begin there. Invalid: all stays."""
+    """Return the LSN from which WAL must stay in object storage, or the invalid LSN if all of it must stay.
+
+    Readers of the replication slots need that WAL, and so does the retained history if layers are lost.
+    """
     cutoff, files = timeline.retention.cutoff_lsn, dict[str, bytes]()
     start, end = keys.AUX_FILES_RANGE
     try:

@@ -31,24 +31,24 @@ T = TypeVar("T")
 
 
 class WorkerFailed(NeonError):
-    """The process ended without an answer."""
+    """The worker process ended without an answer."""
 
 
 class Worker:
-    """Makes calls of functions of modules, one after the other, in another process. Blocks, so it is for threads."""
+    """Calls module-level functions, one at a time, in another process. Its methods block, so call them from threads."""
 
     def __init__(self, idle_s: float = _IDLE_S, *, reuse: bool = False) -> None:
-        """``idle_s``: a process without any processor time for so long hangs, and is ended.
+        """Create a worker whose process counts as hung, and is killed, after ``idle_s`` without any CPU time.
 
-        One that shares its processor with many others, or waits for a slow disk, gets some. It may take as long as it needs:
-        layers would pile up without it just then. With ``reuse`` one process serves all calls, until ``close``.
+        A process that shares its CPU with many others, or waits for a slow disk, still gets some. It may take as long as it
+        needs, because layers would pile up without it just then. With ``reuse`` one process serves all calls, until ``close``.
         """
         self._idle_s, self._reuse = idle_s, reuse
         self._process: subprocess.Popen[bytes] | None = None
         self._given_up = False
 
     def call(self, call: Callable[..., T], *arguments: Any) -> T:
-        """What the function answers; its exceptions are raised here. Raises WorkerFailed."""
+        """Call the function in the worker process, and return its result or raise its exception. Raises WorkerFailed."""
         process = self._process = self._process or _start()
         assert process.stdin is not None and process.stdout is not None
         if self._given_up:
@@ -82,17 +82,16 @@ class Worker:
                 raise WorkerFailed(f"compaction step {what}: its process hangs: it used no CPU time for {self._idle_s:g} s")
 
     def is_running(self) -> bool:
-        """Whether it has a live process."""
         return self._process is not None and self._process.poll() is None
 
     def give_up(self) -> None:
-        """End the process, from any thread: nobody wants its answer any more."""
+        """Kill the process because its answer is no longer needed. Any thread may call this."""
         self._given_up = True
         if (process := self._process) is not None:
             process.kill()
 
     def close(self) -> None:
-        """End the process, and wait for that."""
+        """Kill the process, and wait until it has exited."""
         if self._process is not None:
             process, self._process = self._process, None
             process.kill()
@@ -100,7 +99,10 @@ class Worker:
 
 
 class SpareWorker:
-    """Keeps the processes of merges for the next ones: their imports take as long as a small merge. For the event loop only."""
+    """Keeps worker processes for later merges, because their imports take as long as a small merge.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, keep_s: float = _KEEP_S) -> None:
         self._keep_s = keep_s
@@ -108,7 +110,7 @@ class SpareWorker:
 
     @contextlib.contextmanager
     def lent(self) -> Iterator[Worker]:
-        """A worker for the caller alone. After a failure its process ends."""
+        """Lend a worker to the caller alone. If the caller fails, end the worker's process."""
         worker = Worker(reuse=True)
         if self._spare:
             worker, timer = self._spare.popitem()
@@ -127,7 +129,7 @@ class SpareWorker:
         worker.close()
 
     def close(self) -> None:
-        """End the processes that wait."""
+        """End the idle worker processes."""
         for worker in list(self._spare):
             self._end(worker)
 
@@ -139,7 +141,7 @@ def _start() -> subprocess.Popen[bytes]:
 
 
 def _processor_time_ns(pid: int) -> int:
-    """What a process that has not been waited for has used."""
+    """Return the CPU time that a process has used. The process must not have been reaped yet."""
     clock = ctypes.c_int()
     ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock))
     return time.clock_gettime_ns(clock.value)

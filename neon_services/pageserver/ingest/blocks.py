@@ -39,7 +39,7 @@ class BlockRefs:
 
 
 class _PageRows(NamedTuple):
-    """For each reference, the row that names its record."""
+    """The columns of one row for each block reference. Each row points to its WAL record."""
 
     hi: U64Array
     lo: U64Array

@@ -44,13 +44,13 @@ async def import_data_directory(timeline: Timeline, data: Path, control: Control
 
 
 async def ingest_batch(timeline: Timeline, batch: ValueBatch) -> None:
-    """One that a ``FileImporter`` has made."""
+    """Ingest a batch that a ``FileImporter`` has made, and wait if there is backpressure."""
     timeline.ingest(batch, Lsn(int(batch.lsn.max())), INVALID_LSN)
     await timeline.ingest_backpressure()
 
 
 def read_data_directory(data: Path, pg_version: int, control: ControlFile) -> tuple[list[ValueBatch], dict[RelTag, int]]:
-    """All values of a small directory, and the sizes of its relations. Blocks."""
+    """Return all values of a small data directory, and the sizes of its relations. This call blocks."""
     importer = FileImporter(pg_version, control.checkpoint_lsn, control.checkpoint_lsn)
     return list(_batches(importer, data, control)), importer.sizes
 
@@ -109,7 +109,10 @@ class FileImporter:
         return self._take_batch() if self._bytes > _BATCH_BYTES else None
 
     def resume(self) -> ValueBatch:
-        """Before all files but the relations come again. Their new content gets a later LSN than the returned batch."""
+        """Prepare to receive all files except the relations again, and return the pending batch.
+
+        The files' new content gets a later LSN than that batch.
+        """
         for known in (*self._slru_segments, self._prepared):
             known.clear()
         return self._take_batch()
@@ -184,7 +187,10 @@ class FileImporter:
         self._rows.put_image(keys.slru_segment_size(kind, segment), self._lsn, _U32.pack(len(content) // PAGE_SIZE))
 
     def _origins(self, content: bytes) -> None:
-        """Without its position, a subscription would apply again what its publisher has not seen confirmed."""
+        """Import the positions of replication origins.
+
+        Without its position, a subscription would apply again the changes that its publisher has not seen confirmed.
+        """
         count, rest = divmod(len(content) - 8, ORIGIN.size)  # between a magic number and a checksum
         if rest or count > 0xFFFF:
             raise CorruptionError(f"{ORIGINS_FILE} has an invalid size")

@@ -38,7 +38,7 @@ async def _read_slots(timeline: Timeline, lsn: Lsn) -> tuple[int, list[bytes]]:
 
 
 async def read_open_transactions(timeline: Timeline, lsn: Lsn) -> OpenTransactions:
-    """Empty in history that an earlier release ingested."""
+    """Return the transactions that are open at an LSN. The result is empty in history that an earlier release ingested."""
     first_xid, slots = await _read_slots(timeline, lsn)
     return OpenTransactions(first_xid, np.frombuffer(b"".join(slots), ENTRY))
 
@@ -67,7 +67,7 @@ class OpenTransactionsTip:
         return cls(*await _read_slots(timeline, lsn))
 
     def lock(self, rows: RowBuilder, locks: Iterable[tuple[int, int, int]], lsn: Lsn) -> None:
-        """Each is an xid, a database and a relation. The primary repeats all of them every 15 seconds."""
+        """Record exclusive locks, each given as (xid, database, relation). The primary repeats all locks every 15 seconds."""
         for xid, db, relation in locks:
             held = self._open.setdefault(xid, _Transaction()).locks
             if (db, relation) not in held:
@@ -75,7 +75,7 @@ class OpenTransactionsTip:
                 self._add(rows, xid, _ENTRY.pack(xid, db, relation), lsn)
 
     def assign(self, rows: RowBuilder, xid: int, subxids: Iterable[int], lsn: Lsn) -> None:
-        """These are subtransactions of a top-level transaction."""
+        """Record the subtransactions of a top-level transaction."""
         if entries := b"".join(_ENTRY.pack(xid, subxid, 0) for subxid in subxids):
             self._add(rows, xid, entries, lsn)
 
@@ -92,7 +92,7 @@ class OpenTransactionsTip:
         return len(self._slots) - 1
 
     def end(self, rows: RowBuilder, xids: Iterable[int], lsn: Lsn) -> None:
-        """These transactions have ended."""
+        """Remove the entries of transactions that have ended."""
         if not self._open:
             return
         for xid in sorted(self._open.keys() & xids):
@@ -105,7 +105,10 @@ class OpenTransactionsTip:
             self._put_header(rows, lsn)
 
     def end_before(self, rows: RowBuilder, oldest_xid: int, lsn: Lsn) -> None:
-        """No earlier transaction is open. A crash leaves no record of their end, and plain commits are applied in bulk."""
+        """Remove the entries of all transactions older than ``oldest_xid``.
+
+        A crash leaves no record of their end, and plain commits are applied in bulk.
+        """
         self.end(rows, [xid for xid in self._open if xid - oldest_xid & 0x8000_0000], lsn)
 
     def restart(self, rows: RowBuilder, next_full_xid: int, oldest_prepared_xid: int | None, lsn: Lsn) -> None:

@@ -40,11 +40,11 @@ class RowBuilder:
         return offset
 
     def put(self, key: Halves, lsn: Lsn, kind: int, content: bytes) -> None:
-        """One value."""
+        """Add a row with a value of the given kind."""
         self._small.append((key[0], key[1], lsn, kind, self.add_data(content), len(content)))
 
     def put_image(self, key: Halves, lsn: Lsn, content: bytes) -> None:
-        """One complete value."""
+        """Add a row with a complete value."""
         self.put(key, lsn, IMAGE, content)
 
     def put_tombstone(self, key: Halves, lsn: Lsn) -> None:
@@ -73,7 +73,7 @@ class RowBuilder:
         self.put_columns(hi, lo, lsn, IMAGE, np.full(len(hi), self._zero_page(), np.uint64), len(ZERO_PAGE))
 
     def put_zero_page(self, key: Halves, lsn: Lsn) -> None:
-        """One page of zeros."""
+        """Add a row with a page of zeros."""
         self._small.append((key[0], key[1], lsn, IMAGE, self._zero_page(), len(ZERO_PAGE)))
 
     def _zero_page(self) -> int:
@@ -98,7 +98,7 @@ class RowBuilder:
         self._small = []
 
     def finish(self) -> ValueBatch:
-        """All rows."""
+        """Return all collected rows as one batch."""
         self._flush_small()
         if not self._columns:
             return ValueBatch(_NO_U64, _NO_U64, _NO_U64, np.empty(0, np.uint8), _NO_U64, np.empty(0, np.uint32), b"")

@@ -103,7 +103,10 @@ class TipState:
     # -- relations
 
     def forget_sizes(self) -> None:
-        """Between batches: all of them are published, and the timeline's relations know them."""
+        """Drop the cached relation sizes.
+
+        Call this between batches, when all sizes are published and the timeline's relations know them.
+        """
         self._sizes.clear()
 
     async def prefetch(self, tags: Iterable[RelTag]) -> None:
@@ -144,7 +147,7 @@ class TipState:
         self.size_was_put(tag, blocks, lsn)
 
     def size_was_put(self, tag: RelTag, blocks: int, lsn: Lsn) -> None:
-        """As ``set_size`` when the caller has put the row."""
+        """Record a relation's size like ``set_size``, for a caller that has already added the row."""
         self._sizes[tag] = blocks
         self._changed[tag] = lsn
 
@@ -233,7 +236,7 @@ class TipState:
     # -- prepared transactions, replication origins and the checkpoint
 
     def _prepared_id(self, xid: int) -> int:
-        """What the major calls the state file of a prepared transaction."""
+        """Return the ID by which this major version names the state file of a prepared transaction."""
         return self.checkpoint.full_xid(xid) if postgres_major(self.pg_major).prepared_xid_size == 8 else xid
 
     def put_prepared(self, xid: int, content: bytes, lsn: Lsn) -> None:
@@ -256,7 +259,7 @@ class TipState:
         return min(full) & 0xFFFF_FFFF if full else None
 
     def put_replication_origin(self, origin_id: int, remote_lsn: Lsn, lsn: Lsn) -> None:
-        """How far a subscription has come; 0 when it is gone."""
+        """Store the position that a subscription has reached, or 0 if its origin was dropped."""
         self._origins[origin_id] = remote_lsn
         self.rows.put_image(keys.replication_origin(origin_id), lsn, remote_lsn.to_bytes(8, "big"))
 

@@ -73,7 +73,7 @@ async def off_the_loop(wal_bytes: int, work: Callable[..., T], *arguments: Any, 
 
 
 class _BatchIngest:
-    """One batch on its way into the timeline."""
+    """Ingests one batch of WAL into the timeline."""
 
     def __init__(self, timeline: Timeline, tip: TipState, ahead: SortedBatch) -> None:
         self._timeline = timeline

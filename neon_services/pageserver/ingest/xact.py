@@ -77,7 +77,7 @@ def _put_commit_ts(tip: TipState, xids: U64Array, times_us: npt.NDArray[np.int64
 
 
 def _put_records(tip: TipState, kind: int, pages: U64Array, lsn: U64Array, values: np.ndarray) -> None:
-    """One functional record each for pages of an SLRU."""
+    """Add one functional record for each of the given pages of an SLRU."""
     hi = np.full(len(pages), keys.slru_block(kind, 0, 0)[0], np.uint64)
     segment, block = pages // np.uint64(SLRU_PAGES_PER_SEGMENT), pages % np.uint64(SLRU_PAGES_PER_SEGMENT)
     size = values.dtype.itemsize

@@ -49,7 +49,7 @@ class Damage:
 
 
 async def find_damage(read: Read, name: LayerName, timeline_id: TimelineId, file_size: int) -> list[Damage]:
-    """All damage of the file that the index says to be so long. Raises what ``read`` raises."""
+    """Return all corruption in a layer file whose size, according to the index, is ``file_size``. Raises what ``read`` raises."""
     try:
         directory = await _read_directory(read, name, timeline_id, file_size)
     except DamagedLayer as error:
@@ -75,7 +75,7 @@ async def find_damage(read: Read, name: LayerName, timeline_id: TimelineId, file
 
 
 def find_local_damage(disk: Disk, path: Path, name: LayerName, timeline_id: TimelineId) -> list[Damage]:
-    """The same for a file here, blocking. Raises OSError."""
+    """Return all corruption in a local layer file. This call blocks. Raises OSError."""
 
     async def read(start: int, end: int) -> bytes:
         return disk.pread(descriptor, end - start, start)
@@ -130,14 +130,14 @@ async def _checked(
 
 
 def _checksums(content: bytes, stored: U32Array, numbers: np.ndarray) -> U32Array:
-    """Without our C library, which the scrubber's host may not have."""
+    """Compute the blocks' checksums without our C library, which the scrubber's host may not have."""
     edges = [0, *np.cumsum(stored).tolist()]
     pieces = map(content.__getitem__, map(slice, edges, edges[1:]))
     return np.fromiter(map(crc32c, pieces, numbers.tolist()), np.uint32, len(numbers))
 
 
 class _Hull:
-    """Which keys and LSNs have their values in a data block, as far as index blocks can say."""
+    """The range of keys and LSNs whose values are in each data block, as far as the index blocks tell."""
 
     def __init__(self, name: LayerName, directory: Directory) -> None:
         self._name = name

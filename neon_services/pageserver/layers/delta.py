@@ -46,7 +46,10 @@ def write_level0(
 
 
 def _split(rows: Rows, images: ValueBatch | None) -> Iterator[tuple[Rows, ValueBatch | None]]:
-    """Sorted rows in parts that end between two keys, each with its images: only a part that has some is sorted again."""
+    """Split sorted rows between keys, and yield each part with its images.
+
+    Then only a part that has images must be sorted again.
+    """
     while images is not None and len(images) and len(rows) > _ROWS_PER_PART:
         key = rows.take(slice(_ROWS_PER_PART)).last_key
         count = rows.before(key) or rows.before(key, inclusive=True)
@@ -58,7 +61,7 @@ def _split(rows: Rows, images: ValueBatch | None) -> Iterator[tuple[Rows, ValueB
 
 
 def with_images(rows: Rows, buffers: list[U8Array], images: ValueBatch | None) -> tuple[Rows, list[U8Array]]:
-    """Sorted rows with images among them, each behind the last record that it includes."""
+    """Return the sorted rows with the images inserted, each after the last record that it includes, and their buffers."""
     if images is None or not len(images):
         return rows, buffers
     position = images.offset.astype(np.uint64) + np.uint64(len(buffers) << 32)

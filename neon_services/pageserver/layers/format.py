@@ -115,7 +115,7 @@ class Footer:
 
 
 class Directory:
-    """Where the blocks are, as arrays; and the key fences of the index blocks."""
+    """The positions of a layer file's blocks, as arrays, and the key fences of its index blocks."""
 
     def __init__(self, raw: bytes, footer: Footer, where: str) -> None:
         n, m = footer.data_blocks, footer.index_blocks
@@ -132,7 +132,7 @@ class Directory:
 
     @cached_property
     def first_key(self) -> list[int]:
-        """As numbers. Reads in C do not need them."""
+        """Return the first key of each index block as an integer. Reads in C do not need this."""
         return [hi << 64 | lo for hi, lo in self._fences[:2].T.tolist()]
 
     @cached_property
@@ -141,7 +141,7 @@ class Directory:
 
     @classmethod
     def unpack(cls, stored: bytes, footer: Footer, where: str) -> "Directory":
-        """From the bytes in the file. Raises CorruptionError."""
+        """Parse the directory from its bytes in the file. Raises CorruptionError."""
         if len(stored) != footer.directory_stored or crc32c(stored) != footer.directory_crc:
             raise corrupt(where, "the directory fails its checksum")
         return cls(zstandard.ZstdDecompressor().decompress(stored), footer, where)
@@ -154,7 +154,7 @@ def _starts(lengths: U32Array, base: int) -> U64Array:
 
 
 def unfinished_path(path: Path) -> Path:
-    """What the file is called until it is whole."""
+    """Return the temporary path that a layer file has until it is complete."""
     return path.with_name(path.name + _TEMP_SUFFIX)
 
 
@@ -225,7 +225,7 @@ class LayerWriter:
         read: Callable[[slice], memoryview],
         lengths: U32Array,
     ) -> None:
-        """As ``add``; ``read`` gives a range of the values at a time."""
+        """Add rows like ``add``, but get their values from ``read``, one range at a time."""
         ends = np.cumsum(lengths, dtype=np.int64)
         starts = ends - lengths
         weights = np.array(lengths, np.int64)

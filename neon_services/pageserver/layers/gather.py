@@ -13,14 +13,14 @@ _library = bind_native(neon_gather_from=(c_bool, c_void_p, c_size_t, c_void_p, c
 
 
 class Buffers:
-    """For gathering from the same buffers many times."""
+    """A set of buffers that is prepared once for many calls of ``gather``."""
 
     def __init__(self, buffers: Sequence[U8Array]) -> None:
         self._buffers = tuple(buffers)  # keeps the addresses valid
         self._places = np.array([(item.ctypes.data, len(item)) for item in buffers], _BUFFER_DTYPE)
 
     def gather(self, buffer: np.ndarray, offset: U64Array, length: U32Array) -> U8Array:
-        """As the function ``gather``."""
+        """Return the given pieces of the buffers, concatenated, like the module's function ``gather``."""
         if not len(buffer) == len(offset) == len(length):
             raise ValueError("columns of different lengths")
         length = np.ascontiguousarray(length, np.uint32)

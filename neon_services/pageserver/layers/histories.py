@@ -11,9 +11,9 @@ from neon_services.pageserver.layers.values import IMAGE, IS_BASE, WAL
 
 
 def _summed(rows: Rows) -> Rows:
-    """One row for each key of these sorted rows, whose ``length`` is the number of rows that they stand for.
+    """Reduce sorted rows to one row for each key, whose ``length`` is the number of rows that it stands for.
 
-    It has the last LSN, and stands for the rows from the last base on. It is a base itself if there is one.
+    That row has the key's last LSN, and stands for the rows from the last base on. It is a base itself if the key has one.
     """
     last, start = rows.histories()
     ends = np.cumsum(rows.length, dtype=np.int64)
@@ -23,7 +23,7 @@ def _summed(rows: Rows) -> Rows:
 
 
 class Histories(MergedLayers):
-    """Its ``rows`` are sums, and have no values."""
+    """Merged layers whose ``rows`` only count the records of each key, and have no values."""
 
     def read(self, file: int, numbers: range) -> Rows:
         rows = self._files[file].read_rows(numbers)

@@ -20,7 +20,7 @@ class Hits:
 
     @classmethod
     def none(cls) -> "Hits":
-        """Nothing found."""
+        """Return an empty result."""
         u64 = np.empty(0, np.uint64)
         return cls(np.empty(0, np.int64), u64, np.empty(0, np.uint8), u64, np.empty(0, np.uint32))
 
@@ -32,7 +32,10 @@ class Hits:
         return Hits(self.owner[rows], self.lsn[rows], self.kind[rows], self.position[rows], self.length[rows])
 
     def since_last_base(self) -> tuple["Hits", IndexArray]:
-        """Per key only the newest row that needs no base and what follows it; and the numbers of the keys that have one."""
+        """Return, for each key, only the newest row that needs no base and the rows after it.
+
+        Also return the indexes of the keys that have such a row.
+        """
         if not len(self):
             return self, self.owner
         place = np.arange(len(self))

@@ -32,7 +32,7 @@ class ImageLayerWriter:
         self._writer.add(key_hi, key_lo, lsn, kind, np.arange(count), b"".join(values), lengths)
 
     def add_stored(self, key_hi: U64Array, key_lo: U64Array, blocks: StoredBlocks) -> None:
-        """The same for values that are one block each."""
+        """Add values that are already packed as one block each. Keys ascend within and between calls."""
         count = len(key_hi)
         lsn, kind = np.full(count, self.name.lsn_start, np.uint64), np.full(count, IMAGE, np.uint8)
         self._writer.add_stored(key_hi, key_lo, lsn, kind, (np.arange(count), np.zeros(count, np.uint32), blocks.raw), blocks)

@@ -40,7 +40,9 @@ _SEGMENT_MASK = np.uint64(0xFFFF_FFFF)
 
 
 def _room(rows: int, dtype: np.dtype) -> np.ndarray:
-    """For a large array numpy asks for huge pages, and the first write to one can stall the event loop for milliseconds."""
+    """Allocate an array, a large one with mmap. numpy would ask for huge pages, and the first write to a huge page can stall
+    the event loop for milliseconds.
+    """
     if rows <= _MANY_ROWS:
         return np.empty(rows, dtype)
     return np.frombuffer(mmap.mmap(-1, rows * dtype.itemsize, mmap.MAP_PRIVATE), dtype)
@@ -128,7 +130,7 @@ class InMemoryLayer:
             self._extend(self._thread_index)
 
     def index_for_threads(self) -> MemoryIndex:
-        """From the first call on, ``append`` keeps this index up to date."""
+        """Return the index by which threads search this layer. From the first call on, ``append`` keeps it up to date."""
         if self._thread_index is None:
             self._thread_index = MemoryIndex(self.start_lsn)
             self._extend(self._thread_index)
@@ -157,7 +159,7 @@ class InMemoryLayer:
         return position
 
     def freeze(self, end_lsn: Lsn) -> None:
-        """No more rows: the layer covers ``[start_lsn, end_lsn)``."""
+        """Close the layer to further rows. It then covers ``[start_lsn, end_lsn)``."""
         assert self.end_lsn is None and end_lsn > self.start_lsn
         self.end_lsn = end_lsn
 
@@ -215,7 +217,7 @@ class InMemoryLayer:
         ]
 
     def sorted_rows(self) -> Rows:
-        """All rows in (key, lsn, ingest) order; their bytes are in ``segments``."""
+        """Return all rows in (key, lsn, ingest) order. Their bytes are in ``segments``."""
         c, n = self._columns, self._columns.n
         return Rows(c.key_hi[:n], c.key_lo[:n], c.lsn[:n], c.kind[:n], c.position[:n], c.length[:n]).sorted()
 

@@ -76,7 +76,7 @@ class KeyIntervals:
         return found
 
     def _all_intervals(self) -> Iterator[Interval]:
-        """In one sweep: ``_interval`` looks at all layers for each."""
+        """Yield all intervals in one sweep, because ``_interval`` scans all layers for each interval."""
         changes: list[list[int]] = [[] for _ in self.edges]
         for n, (first, last) in enumerate(zip(self._first.tolist(), self._last.tolist(), strict=True)):
             changes[first].append(n)

@@ -76,7 +76,7 @@ async def run_to_end(
 
 @dataclass(slots=True)
 class LayerEnvironment:
-    """What all layers of the process share."""
+    """The resources that all layers of the process share."""
 
     cache: LruCache
     threads: Executor  #: for reads that wait for the disk
@@ -330,7 +330,7 @@ class Layer:
         return True
 
     def close(self) -> None:
-        """Nobody begins to read it any more: a file that was removed would take disk space as long as it is open."""
+        """Close the file because no new read will start. A removed file would take disk space as long as it is open."""
         self._file = None
         self.shared.close()
 

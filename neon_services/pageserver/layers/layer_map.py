@@ -25,7 +25,7 @@ from neon_services.pageserver.layers.values import IndexArray, U64Array
 
 @dataclass(frozen=True, slots=True)
 class LayerMetadata:
-    """What the index says about one layer."""
+    """The index's entry for one layer."""
 
     file_size: int
     generation: int
@@ -37,7 +37,7 @@ class LayerMetadata:
         return cls(layer.file_size, layer.owner.generation, None if shard.is_unsharded else shard.shard_slug)
 
     def writer(self, reader: LayerOwner) -> LayerOwner:
-        """Who wrote the layer that the reader's index names so: its object carries that name."""
+        """Return the owner that wrote this layer of the reader's index. The layer's object is named after that owner."""
         number, count = (0, 0) if self.shard is None else bytes.fromhex(self.shard)
         return LayerOwner(TenantShardId(reader.shard.tenant_id, number, count), reader.timeline_id, self.generation)
 
@@ -83,7 +83,7 @@ class LayerView:
 
     @cached_property
     def by_interval(self) -> KeyIntervals:
-        """For reads in Python, which production does not do."""
+        """Return the layers by key interval, for reads in Python. Production does not use those."""
         return KeyIntervals(self.layers.values())
 
     def intervals(self) -> tuple[np.ndarray, IndexArray, IndexArray]:
@@ -143,7 +143,7 @@ class LayerMap:
 
     @property
     def layers(self) -> list[Layer]:
-        """All layers, by name."""
+        """Return all layers, ordered by name."""
         return list(self.view.layers.values())
 
     def get(self, name: LayerName) -> Layer | None:

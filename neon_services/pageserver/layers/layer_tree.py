@@ -75,7 +75,7 @@ def _height(node: Node[V]) -> int:
 
 
 def _unshared_leaves(old: Node[V], new: Node[V]) -> list[list[Node[V]]]:
-    """Of each tree, in order."""
+    """Return, for each of the two trees, the leaves that it does not share with the other, in order."""
     sides, heights = [[old], [new]], [_height(old), _height(new)]
     while True:
         shared = set(sides[0]).intersection(sides[1])
@@ -116,7 +116,10 @@ class LayerTree(Mapping[LayerName, V]):
         return LayerTree(*nodes)
 
     def changes_since(self, old: "LayerTree[V]") -> tuple[list[tuple[LayerName, V]], list[LayerName]]:
-        """What ``changed`` would make this tree of the old one with. Nodes that both share cost nothing."""
+        """Return the additions and removals with which ``changed`` would turn the old tree into this one.
+
+        Nodes that both trees share cost nothing.
+        """
         before, after = (
             {text: item for leaf in side for text, item in zip(leaf.texts, leaf.items, strict=True)}
             for side in _unshared_leaves(old.root, self.root)

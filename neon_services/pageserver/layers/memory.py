@@ -17,7 +17,7 @@ class Freezable(Protocol):
 
 
 class LayerMemory:
-    """How much memory open and frozen layers take, and who has to wait for some. Used on the event loop only."""
+    """Tracks the memory of open and frozen layers, and makes writers wait when none is left. Use it only on the event loop."""
 
     def __init__(self, budget_bytes: int) -> None:
         self.budget_bytes = budget_bytes
@@ -46,7 +46,7 @@ class LayerMemory:
             self._room.clear()
 
     async def wait_for_room(self) -> None:
-        """Have large open layers written when there are too many, and wait while no memory is left."""
+        """Freeze the largest open layers if open layers take too much memory, and wait while no memory is left."""
         while self.open_bytes > self.budget_bytes // 4:
             largest = max(self._open, key=self._open.__getitem__)
             largest.freeze()

@@ -28,7 +28,7 @@ _library = bind_native(
 
 
 class MemoryIndex:
-    """It refers to the layer's arrays and copies none of them."""
+    """The C index of an in-memory layer. It refers to the layer's arrays and copies none of them."""
 
     def __init__(self, start_lsn: Lsn) -> None:
         self.address: int = _library().memory_index_new(start_lsn)

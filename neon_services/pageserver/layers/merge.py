@@ -32,7 +32,7 @@ _VALUE_BYTES = 32 << 20  # in memory at a time
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """What is to be merged."""
+    """The inputs and the destination of one merge."""
 
     sources: tuple[tuple[Path, LayerName], ...]  #: oldest first; their LSN ranges do not overlap
     edges: tuple[int, ...]  #: the partitions are between them

@@ -68,11 +68,14 @@ class MergedLayers:
         return blocks[: self._blocks_at_a_time], blocks[self._blocks_at_a_time :]
 
     def index_blocks(self, file: int, start: int, end: int) -> range:
-        """Where one layer has keys in ``[start, end)``."""
+        """Return the index blocks in which one layer has keys in ``[start, end)``."""
         return self._files[file].index_blocks(start, end)
 
     def with_values(self, rows: Rows, limit_bytes: int) -> Iterator[tuple[Rows, list[U8Array]]]:
-        """The same rows in parts, each with the buffers that its values are in, which have about ``limit_bytes`` at most."""
+        """Yield the rows in parts, each with the buffers that hold its values.
+
+        A part's buffers have about ``limit_bytes`` at most.
+        """
         needed, number = _blocks_of(rows)
         if len(rows) > 1 and int(self._data_sizes[needed].sum(dtype=np.uint64)) > limit_bytes:
             half = len(rows) // 2
@@ -87,7 +90,9 @@ class MergedLayers:
         yield Rows(rows.key_hi, rows.key_lo, rows.lsn, rows.kind, position, rows.length), [buffer]
 
     def _by_file(self, blocks: np.ndarray) -> Iterator[tuple[LayerFile, slice, np.ndarray]]:
-        """Each file that has some of these ascending blocks, where they are among them, and their numbers in that file."""
+        """Yield each file that has some of these ascending blocks, with their slice of ``blocks`` and their numbers in that
+        file.
+        """
         blocks = blocks.astype(np.int64)
         edges = np.searchsorted(blocks, self._first_block).tolist()
         for file, first, last, base in zip(self._files, edges[:-1], edges[1:], self._first_block[:-1], strict=True):
@@ -95,10 +100,10 @@ class MergedLayers:
                 yield file, slice(first, last), blocks[first:last] - base
 
     def runs_to_copy(self, rows: Rows) -> list[tuple[Rows, bool]]:
-        """The same rows in parts, each with whether ``copy`` may take it.
+        """Split the rows into parts, and return each part with whether ``copy`` may take it.
 
-        That is a long run of rows from one layer that fill their blocks, as a bulk load leaves them. Compressing them again
-        would give much the same blocks.
+        ``copy`` may take a long run of rows from one layer that fill their blocks, as a bulk load leaves them. Compressing them
+        again would give much the same blocks.
         """
         file = self._file_of_block.take((rows.position >> _BLOCK_SHIFT).view(np.int64))
         edges = np.flatnonzero(np.diff(file, prepend=-1, append=-1))

@@ -16,7 +16,7 @@ _PATTERN = re.compile(r"([0-9A-F]{36})-([0-9A-F]{36})__([0-9A-F]{16})(?:-([0-9A-
 
 @dataclass(frozen=True, slots=True, order=True)
 class LayerName:
-    """What a layer covers: keys ``[key_start, key_end)``; LSNs ``[lsn_start, lsn_end)``, for an image one LSN."""
+    """The area that a layer covers: keys ``[key_start, key_end)`` and LSNs ``[lsn_start, lsn_end)``. An image covers one LSN."""
 
     key_start: int
     key_end: int

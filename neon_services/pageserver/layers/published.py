@@ -29,7 +29,7 @@ def _sweep() -> None:
 
 
 class Published:
-    """One 64-bit field of a structure that threads read. Used on the event loop only."""
+    """A 64-bit field of a structure that threads read. Use it only on the event loop."""
 
     def __init__(self, structure: ctypes.Structure, field: str) -> None:
         self._structure = structure

@@ -25,7 +25,7 @@ _READS_MIN = 3
 
 
 class Chunks:
-    """What has been read ahead, or is on its way. One for the process."""
+    """The process-wide cache of chunks that have been read ahead or are being downloaded."""
 
     def __init__(self, requests_max: int = REQUESTS_MAX) -> None:
         self.requests_max = requests_max  #: at a time
@@ -43,7 +43,7 @@ class _Stream:
 
 
 class ReadAhead:
-    """Of one object."""
+    """Reads ahead in one object of the bucket."""
 
     def __init__(self, chunks: Chunks, get: Callable[[int, int], Awaitable[bytes]], size: int, chunk_bytes: int) -> None:
         self._chunks, self._get, self._size, self._chunk_bytes = chunks, get, size, chunk_bytes
@@ -52,7 +52,7 @@ class ReadAhead:
         self.served_bytes = 0
 
     async def read(self, start: int, end: int) -> bytes | None:
-        """These bytes, if they have been read ahead."""
+        """Return the bytes ``[start, end)`` if they have been read ahead, else None."""
         numbers = range(start // self._chunk_bytes, (end - 1) // self._chunk_bytes + 1)
         tasks = [self._chunks.tasks.get((self._name, number)) for number in numbers]
         self._follow(start, end)

@@ -156,7 +156,7 @@ class LayerFile:
         last: IndexArray,
         threads: Executor,
     ) -> Hits:
-        """The same in the index blocks ``[first, last)`` (per key)."""
+        """Find rows like ``find``, searching for each key only the index blocks ``[first, last)``."""
         key, number = expand_ranges(first, last)  # which keys may be in which index blocks
         if not len(key):
             return Hits.none()
@@ -244,7 +244,10 @@ class LayerFile:
         return range(bisect_left(self._directory.last_key, start), bisect_left(self._directory.first_key, end))
 
     def read_rows(self, numbers: range) -> Rows:
-        """All rows of these index blocks; a position is the number of the data block and, below it, the offset."""
+        """Return all rows of these index blocks.
+
+        A position has the data block's number in its high half, and the offset in its low half.
+        """
         blocks = [self._columns(*one) for one in zip(numbers, self._load_now(_INDEX, list(numbers)), strict=True)]
         if not blocks:
             return Rows.none()
@@ -392,7 +395,7 @@ class LayerFile:
         ]
 
     def _read_now(self, start: int, size: int) -> bytearray | None:
-        """What is in the page cache."""
+        """Return the bytes if they are in the OS page cache, else None."""
         buffer = bytearray(size)
         kept: OpenFile | None = self._descriptors.get(self.number)
         try:

@@ -9,17 +9,17 @@ INDEX_NAME = "index_part.json"
 
 
 def tenant_prefix(shard: TenantShardId) -> str:
-    """Where everything of a tenant shard is; ends in a slash."""
+    """Return the prefix of all objects of a tenant shard, with a trailing slash."""
     return f"tenants/{shard}/"
 
 
 def timelines_prefix(shard: TenantShardId) -> str:
-    """Where the timelines of a tenant shard are; ends in a slash."""
+    """Return the prefix of a tenant shard's timelines, with a trailing slash."""
     return f"tenants/{shard}/timelines/"
 
 
 def timeline_prefix(shard: TenantShardId, timeline: TimelineId) -> str:
-    """Where the objects of a timeline are; ends in a slash."""
+    """Return the prefix of a timeline's objects, with a trailing slash."""
     return f"{timelines_prefix(shard)}{timeline}/"
 
 

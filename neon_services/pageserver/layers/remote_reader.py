@@ -78,11 +78,11 @@ class RemoteLayerFile(LayerFile):
         return file
 
     def read_ahead(self, chunks: Chunks, size: int, chunk_bytes: int) -> None:
-        """From now on. ``size`` is the object's."""
+        """Enable read-ahead. ``size`` is the size of the object."""
         self._ahead = ReadAhead(chunks, partial(self._remote.get, self._key), size, chunk_bytes)
 
     def spent_bytes(self, request_bytes: int) -> int:
-        """How much could have been downloaded in the time that reads have waited."""
+        """Return how many bytes could have been downloaded in the time that reads have waited."""
         waits = self.requests - self._overlapping + self._overlapping // _OVERLAPPING_PER_WAIT
         return self.received_bytes + waits * request_bytes + (0 if self._ahead is None else self._ahead.served_bytes)
 

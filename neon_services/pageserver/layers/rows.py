@@ -44,7 +44,7 @@ class Rows:
 
     @classmethod
     def none(cls) -> "Rows":
-        """No rows."""
+        """Return an empty set of rows."""
         u64 = np.empty(0, np.uint64)
         return cls(u64, u64, u64, np.empty(0, np.uint8), u64, np.empty(0, np.uint32))
 
@@ -53,7 +53,7 @@ class Rows:
         return Rows(*(getattr(self, column.name)[rows] for column in fields(self)))
 
     def before(self, key: int, *, inclusive: bool = False) -> int:
-        """How many of the rows, which are sorted, have lower keys than this one, or itself."""
+        """Return how many of these sorted rows have a key below ``key``, or with ``inclusive`` up to ``key``."""
         high, low = (np.uint64(half) for half in split_key(key))
         first, last = np.searchsorted(self.key_hi, high, "left"), np.searchsorted(self.key_hi, high, "right")
         return int(first + np.searchsorted(self.key_lo[first:last], low, "right" if inclusive else "left"))
@@ -64,26 +64,29 @@ class Rows:
         return int(self.key_hi[-1]) << 64 | int(self.key_lo[-1])
 
     def sorted(self) -> "Rows":
-        """In (key, lsn) order; what is equal in both keeps its order."""
+        """Return the rows in (key, lsn) order. The sort is stable."""
         order = order_rows(self.key_hi, self.key_lo, self.lsn)
         return Rows(*(getattr(self, column.name).take(order) for column in fields(self)))  # twice as fast as indexing
 
     @classmethod
     def concatenate(cls, parts: Sequence["Rows"]) -> "Rows":
-        """All rows, in the order of the parts."""
+        """Return the rows of all parts, in the order of the parts."""
         return cls(*(np.concatenate([getattr(part, column.name) for part in parts]) for column in fields(cls)))
 
     def long_histories(self, at_most: int = IMAGES_MAX) -> "Rows":
-        """Of sorted rows the last one of each key that has more than ``RECORDS_PER_IMAGE`` records after its last base.
+        """Return the last row of each key that has more than ``RECORDS_PER_IMAGE`` records after its last base.
 
-        Too many of them come from a bulk change, after which compaction writes image layers. Then only the longest count.
+        The rows must be sorted. If there are too many such keys, they come from a bulk change, after which compaction writes
+        image layers. Then only the longest histories count.
         """
         last, start = self.histories()
         long = np.flatnonzero(last - start > RECORDS_PER_IMAGE)
         return self.take(last[long][longest((last - start)[long], at_most, min(at_most, _BULK_PAGES))])
 
     def histories(self) -> tuple[IndexArray, IndexArray]:
-        """Of sorted rows, for each key its last row, and its last base or else its first row."""
+        """Return, for each key of these sorted rows, the index of its last row, and the index of its last base or else its
+        first row.
+        """
         first = np.ones(len(self), bool)
         first[1:] = (self.key_hi[1:] != self.key_hi[:-1]) | (self.key_lo[1:] != self.key_lo[:-1])
         last = np.flatnonzero(np.roll(first, -1))
@@ -92,7 +95,7 @@ class Rows:
 
 
 def longest(records: IndexArray, at_most: int, bulk: int) -> IndexArray:
-    """Which of these long histories get an image, ascending. More than ``bulk`` of them come from a bulk change."""
+    """Return the ascending indexes of the long histories that get an image. More than ``bulk`` histories mean a bulk change."""
     long = np.flatnonzero(records > (_BULK_FACTOR * RECORDS_PER_IMAGE if len(records) > bulk else 0))
     if len(long) > at_most:
         long = np.sort(long[np.argpartition(-records[long], at_most)[:at_most]])

@@ -40,7 +40,7 @@ class SharedFile:
 
     @property
     def records_read(self) -> int:
-        """How many WAL records threads have taken from this layer."""
+        """Return how many WAL records threads have taken from this layer."""
         return int(self._slot.records)
 
     def open(self, file: LayerFile, *, with_descriptor: bool = True) -> None:

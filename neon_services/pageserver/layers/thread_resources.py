@@ -20,7 +20,7 @@ _COMPACTION_NICENESS = 10
 
 
 class CacheStatistics(ctypes.Structure):
-    """As in neon_native/pageserver/cache.h."""
+    """The counters of a cache, laid out as in neon_native/pageserver/cache.h."""
 
     _fields_ = fields("bytes hits misses")
 
@@ -33,10 +33,10 @@ _library = bind_native(
 
 
 class ThreadResources:
-    """One for the process."""
+    """The process-wide caches, threads and redo helpers of reads in C."""
 
     def __init__(self, cache_bytes: int, redo: ThreadRedoPools | None) -> None:
-        """Without ``redo``, threads leave all records to the timeline's ``Reconstructor``."""
+        """Create the resources. Without ``redo``, threads leave all records to the timeline's ``Reconstructor``."""
         self.cache_bytes = cache_bytes
         self.redo = redo
         self.values = self._new_cache(cache_bytes // _VALUES_SHARE)  #: address of the cache of reconstructed pages
@@ -70,7 +70,7 @@ class ThreadResources:
         return address
 
     def cache_statistics(self) -> CacheStatistics:
-        """Of both caches together."""
+        """Return the summed statistics of the page cache and the block cache."""
         total = CacheStatistics()
         for cache in (self.values, self.blocks):
             _library().cache_add_statistics(cache, ctypes.byref(total))

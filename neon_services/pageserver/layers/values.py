@@ -47,7 +47,7 @@ _HALF = 0xFFFF_FFFF_FFFF_FFFF
 
 
 class MissingKey(NeonError):
-    """There is no value of this key at this LSN. An item of a vectored read's answer; raised by single reads."""
+    """A key has no value at an LSN. Single reads raise this error, and vectored reads return it as an item."""
 
     def __init__(self, key_hi: int, key_lo: int, lsn: Lsn, detail: str = "") -> None:
         super().__init__(f"no value of key {format_key(key_hi << 64 | key_lo)} at {format_lsn(lsn)}{detail}")
@@ -146,7 +146,7 @@ class ValueBatch:
 
 
 def keys_between(key_hi: U64Array, key_lo: U64Array, start: tuple[int, int], end: tuple[int, int]) -> np.ndarray:
-    """Which keys are in ``[start, end)``, as a mask."""
+    """Return a mask of the keys in ``[start, end)``."""
     inside = (key_hi > start[0]) | ((key_hi == start[0]) & (key_lo >= start[1]))
     inside &= (key_hi < end[0]) | ((key_hi == end[0]) & (key_lo < end[1]))
     return inside
@@ -169,7 +169,7 @@ def key_hash(key_hi: U64Array, key_lo: U64Array) -> U64Array:
 
 
 def expand_ranges(first: IndexArray, last: IndexArray) -> tuple[IndexArray, IndexArray]:
-    """All integers of the half-open ranges ``[first[i], last[i])``, with the number ``i`` of the range each is from."""
+    """Expand the half-open ranges ``[first[i], last[i])``. Return the ``i`` of each integer in them, and the integers."""
     counts = last - first
     owner = np.repeat(np.arange(len(first)), counts)
     starts = np.repeat(first - (np.cumsum(counts) - counts), counts)

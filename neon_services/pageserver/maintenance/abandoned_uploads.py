@@ -15,7 +15,7 @@ PERIOD_S = ABANDONED_AFTER_S = 24 * 3600.0
 
 
 async def abort_abandoned_uploads(remote: RemoteStorage) -> None:
-    """Once a day, until it is cancelled."""
+    """Abort abandoned multipart uploads once a day, until cancelled."""
     await asyncio.sleep(FIRST_DELAY_S)
     while True:
         try:

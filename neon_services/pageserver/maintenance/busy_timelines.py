@@ -23,7 +23,7 @@ class BusyTimelines:
         self._scan_at = 0.0
 
     def note(self, timeline: Timeline) -> None:
-        """Its WAL receiver is at work, or a read waits for WAL."""
+        """Mark a timeline as busy, because its WAL receiver is at work or a read waits for WAL."""
         self._noted_at[timeline] = self._clock()
 
     def current(self) -> list[Timeline]:

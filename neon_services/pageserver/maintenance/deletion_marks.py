@@ -11,7 +11,7 @@ PERIOD_S = 3600.0
 
 
 async def sweep_deletion_marks(tenants: Callable[[], Iterable[Tenant]]) -> None:
-    """For ever. A tenant without an expired mark costs no request."""
+    """Remove expired deletion marks periodically, until cancelled. A tenant without an expired mark costs no request."""
     while True:
         await asyncio.sleep(PERIOD_S)
         for tenant in list(tenants()):

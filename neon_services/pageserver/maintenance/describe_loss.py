@@ -15,7 +15,7 @@ _OTHERS = {
 
 
 def describe(lost: LayerName) -> str:
-    """What a layer, or a part of it, covers."""
+    """Describe in words the keys and LSNs that a layer, or a part of it, covers."""
     what = _keys(lost.key_start, lost.key_end - 1)
     if lost.is_image:
         return f"{what}, as of {format_lsn(lost.lsn_start)}"

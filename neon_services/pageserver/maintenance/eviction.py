@@ -23,7 +23,10 @@ _EVICTED = Counter(
 
 
 def _note_thread_reads(environment: LayerEnvironment) -> None:
-    """Not inline: a loop variable of the sleeping caller would keep a replaced layer from being deleted."""
+    """Record which layers threads have read.
+
+    This is not inline, because a loop variable of the sleeping caller would keep a replaced layer from being deleted.
+    """
     for layer in list(environment.shared):
         layer.note_thread_reads()
 
@@ -35,7 +38,10 @@ async def evict_when_due(
     limits: DiskLimits,
     secondaries: Callable[[], Iterable[Secondary]] = tuple,
 ) -> None:
-    """For ever: evict idle layers, and while the disk of ``directory`` is short, copies and then the oldest layers."""
+    """Evict idle layers until cancelled.
+
+    While the disk of ``directory`` is short of space, also evict the secondaries' copies and then the oldest layers.
+    """
     idle_at = asyncio.get_running_loop().time()
     while True:
         periods = [policy[1] for policy in {x.conf.eviction_policy for x in timelines()} if policy is not None]

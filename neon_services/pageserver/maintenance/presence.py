@@ -33,14 +33,14 @@ class PresenceCheck:
     validate: Callable[[dict[TenantShardId, int]], Awaitable[set[TenantShardId]]] | None = None
 
     async def run(self) -> None:
-        """For ever."""
+        """Check the bucket periodically, until cancelled."""
         await asyncio.sleep(_FIRST_DELAY_S)
         while True:
             await self.check()
             await asyncio.sleep(PERIOD_S)
 
     async def check(self) -> None:
-        """One pass. Raises RemoteStorageError."""
+        """Check the objects of all active timelines once. Raises RemoteStorageError."""
         # Sixteen listings at most, however many tenants there are, and only one of them in memory.
         groups: dict[str, list[Timeline]] = defaultdict(list)
         for timeline in self.timelines():
@@ -73,13 +73,16 @@ class PresenceCheck:
 
 
 def _index_keys(timeline: Timeline) -> set[str]:
-    """With its lists."""
+    """Return the object keys of the timeline's index and of its layer lists."""
     prefix = timeline_prefix(timeline.owner.shard, timeline.timeline_id)
     return {index_key(timeline.owner), *(prefix + name for name in timeline.uploads.index_lists)}
 
 
 async def _uploaded_layers(timeline: Timeline) -> _Layers:
-    """Not the layers themselves: holding them would keep them from being deleted."""
+    """Return the name and size of each uploaded layer, by object key.
+
+    Holding the layers themselves would keep them from being deleted.
+    """
 
     def listed(view: LayerView) -> _Layers:
         return {layer.remote_key: (layer.name, layer.file_size) for layer in view.layers.values() if layer.uploaded}

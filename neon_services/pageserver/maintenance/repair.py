@@ -44,7 +44,7 @@ Pace = Callable[[int], Awaitable[None]]
 
 
 async def at_once(size: int) -> None:
-    """No pace."""
+    """Return at once. This is the pacing function of a check without a rate limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +150,7 @@ def _report(timeline: Timeline, finding: Finding) -> Finding:
 
 
 async def _check(layer: Layer, read: Read) -> list[Damage]:
-    """What is damaged, and is so at a second look: an answer may break off, and memory may err."""
+    """Return the layer's corruption if a second read confirms it, because a response may break off and memory may err."""
     damage: list[Damage] = []
     for _ in range(2):
         try:

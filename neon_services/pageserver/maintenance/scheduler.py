@@ -26,7 +26,7 @@ _MAX_DELAY_S = 3600.0
 
 
 def _version(timeline: Timeline) -> tuple[int, int, bool]:
-    """Of all that a plan depends on."""
+    """Return a value that changes whenever an input of the timeline's compaction plan changes."""
     records_read = timeline.thread_reads.records_read.value
     return timeline.layer_map.version, records_read // RECORDS_READ_MIN, bool(timeline.branches)
 
@@ -37,7 +37,7 @@ def _is_served(tenant: Tenant, timeline: Timeline) -> bool:
 
 @dataclass(slots=True)
 class _Care:
-    """What is known of one timeline."""
+    """The maintenance schedule and state of one timeline."""
 
     look_at: float = 0.0  #: when its layers are looked at again
     forget_at: float = 0.0
@@ -70,7 +70,7 @@ class Housekeeper:
     _scan_at: float = 0.0
 
     async def run(self) -> None:
-        """For ever."""
+        """Run the background maintenance of all timelines until cancelled."""
         try:
             while True:
                 if not await self.look_at_all():
@@ -107,7 +107,9 @@ class Housekeeper:
         return busy or bool(self._steps)
 
     def _candidates(self, now: float) -> Iterable[Timeline]:
-        """All timelines now and then, and when one is new; in between, those that ingest WAL or had something to do."""
+        """Return the timelines to check: all of them periodically and when one is new, otherwise only those that ingest WAL or
+        had work to do.
+        """
         if self.busy is not None and now < self._scan_at:
             candidates = dict.fromkeys([*self.busy(), *self._unfinished])
             if candidates.keys() <= self._cares.keys():
@@ -125,7 +127,7 @@ class Housekeeper:
         return any(results)
 
     async def _look_at(self, tenant: Tenant, timeline: Timeline, care: _Care) -> bool:
-        """Whether there may be more to do at once."""
+        """Do a timeline's due maintenance, and return whether there may be more to do at once."""
         if timeline.is_being_rewritten:  # on request: the others must not wait for that
             return False
         if timeline.verifier.failure:

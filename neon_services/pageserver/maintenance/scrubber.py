@@ -30,7 +30,7 @@ _BEHIND = "~"  # follows every name
 
 @dataclass(slots=True)
 class Position:
-    """How far a pass has come: everything up to this layer is checked."""
+    """The progress of a scrub pass: everything up to this layer has been checked."""
 
     began_s: float = 0.0  #: since 1970; 0: no pass has begun
     timeline: str = ""
@@ -39,7 +39,7 @@ class Position:
 
     @classmethod
     def load(cls, path: Path) -> "Position":
-        """As it was saved; the beginning when there is nothing, or nothing that makes sense."""
+        """Return the saved position, or the beginning if the file is missing or invalid."""
         try:
             saved = json.loads(path.read_text())
             return cls(float(saved["began_s"]), str(saved["timeline"]), str(saved["layer"]), float(saved.get("resume_s", 0)))
@@ -78,12 +78,12 @@ class Scrubber:
         return sum(timeline.layer_map.view.stored_bytes for timeline in self.timelines())
 
     def days_beyond_period(self) -> int:
-        """How long a pass takes if the byte budget makes it longer than the period; else 0."""
+        """Return how many days a pass takes if the byte budget makes it longer than the period, else 0."""
         total = self._total_bytes()
         return math.ceil(self.period_s * total / self.bytes_per_period / 86400) if 0 < self.bytes_per_period < total else 0
 
     async def run(self) -> None:
-        """For ever."""
+        """Run scrub passes until cancelled, starting from the saved position."""
         self.position = await asyncio.to_thread(Position.load, self.path)
         # a period at most: the clock may have been wrong
         await asyncio.sleep(max(_FIRST_DELAY_S, min(self.position.resume_s - time.time(), self.period_s)))

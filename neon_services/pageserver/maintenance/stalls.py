@@ -29,7 +29,10 @@ class Stalls:
         return [problem for problem in (self._of_wal, self._of_bucket) if problem]
 
     async def watch_wal(self) -> None:
-        """Until cancelled. A read may ask for an LSN that does not exist, so a timeline that is streaming has no problem."""
+        """Report reads that are stalled waiting for WAL, until cancelled.
+
+        A read may ask for an LSN that does not exist, so a timeline that is streaming has no problem.
+        """
         looks: dict[tuple[Timeline, Lsn], int] = {}
         while True:
             await asyncio.sleep(_PERIOD_S)
@@ -43,7 +46,10 @@ class Stalls:
                 self._of_wal = Problem(Cause.PAGESERVER, f"{what} (timeline {stalled[0]}: {receivers[stalled[0]].status})")
 
     async def watch_bucket(self, remote: RemoteStorage) -> None:
-        """Until cancelled. A large download takes long, too, so a small request decides."""
+        """Report reads that are stalled waiting for the bucket, until cancelled.
+
+        A large download takes long too, so a small request decides.
+        """
         while True:
             was_unanswered = self._environment.has_unanswered_read
             await asyncio.sleep(_PERIOD_S)
@@ -56,7 +62,7 @@ class Stalls:
                 self._of_bucket, self._environment.has_unanswered_read = None, False
 
     async def check_bucket(self, remote: RemoteStorage, timeout_s: float) -> str:
-        """Why a small request to the bucket fails; empty if it does not."""
+        """Send a small request to the bucket, and return why it failed, or an empty string if it succeeded."""
         # A late one is not cancelled: its thread would stay busy, and the next one would take another.
         if self._listing is None or self._listing.done():
             self._listing = asyncio.ensure_future(remote.list_keys("tenants/none/"))

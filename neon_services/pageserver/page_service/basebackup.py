@@ -97,12 +97,12 @@ _ORIGINS_MAGIC = 0x1257DADE
 
 
 class BasebackupRefused(NeonError):
-    """There can be no basebackup at this LSN."""
+    """A basebackup cannot be made at the requested LSN."""
 
 
 @dataclass(frozen=True, slots=True)
 class BasebackupOptions:
-    """What a basebackup contains."""
+    """The options that select the contents and the format of a basebackup."""
 
     gzip: bool = False
     replica: bool = False  #: leave replication slots out
@@ -349,7 +349,10 @@ class _Basebackup:
         await self._inherit_hot_pages()
 
     async def _inherit_hot_pages(self) -> None:
-        """Only for a branch's first start: after that, what it has read itself is the better guess."""
+        """Add the parent's list of hot pages, but only for a branch's first start.
+
+        After that, the pages that the branch has read itself are the better guess.
+        """
         parent, (high, low) = self._timeline.ancestor, keys.aux_file(HOT_PAGES)
         if parent is None or not self._options.skeleton or not self._timeline.is_at_branch_point(self._lsn):
             return

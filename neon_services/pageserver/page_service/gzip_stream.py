@@ -33,7 +33,7 @@ def _crc_map() -> tuple[int, list[int]]:
 
 
 class GzipStream:
-    """As ``zlib.compressobj``."""
+    """A gzip compressor with the interface of ``zlib.compressobj``."""
 
     def __init__(self) -> None:
         self._deflater = _deflater()

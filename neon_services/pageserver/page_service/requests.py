@@ -35,7 +35,7 @@ class BadRequest(NeonError):
 
 
 class NotFound(NeonError):
-    """What was asked for is not there at this LSN."""
+    """The requested item does not exist at the requested LSN."""
 
 
 class PageRequests:

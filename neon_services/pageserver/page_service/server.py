@@ -63,7 +63,7 @@ class PageService:
         upgrade: Upgrade | None = None,
         first_copy: FirstCopy | None = None,
     ) -> None:
-        """Without ``keys`` nobody is asked for a token."""
+        """Create the service. Without ``keys``, clients need no authentication."""
         self.find_timeline = find_timeline
         self.upgrade = upgrade
         self.first_copy, self.unfinished_copies = first_copy, UnfinishedCopies()

@@ -25,7 +25,7 @@ _COUNT_EVERY_S = 5.0
 
 
 class Answerer(Protocol):
-    """What a thread runs: see ``ThreadStream.serve``."""
+    """An object whose ``serve`` answers page requests in a thread. See ``ThreadStream.serve``."""
 
     def serve(self, connection: socket.socket, idle_ms: int, served: ctypes.c_uint64) -> bytes: ...
 
@@ -50,9 +50,11 @@ class PageThreads:
         )
 
     async def serve(self, connection: FrameConnection, pages: Answerer, count: Callable[[int], None]) -> bool:
-        """Have a thread answer until it gives the connection back; ``count`` hears how many pages it answers.
+        """Let a thread answer requests until it gives the connection back.
 
-        False, without having waited, when no thread can take it.
+        ``count`` is called with the number of pages answered.
+
+        Return False, without waiting, if no thread can take the connection.
         """
         loop, transport = asyncio.get_running_loop(), connection.transport
         assert transport is not None
@@ -98,5 +100,8 @@ class PageThreads:
         self.busy -= 1
 
     def stop(self) -> None:
-        """All connections have been closed: the threads end by themselves."""
+        """Shut the thread pool down without waiting.
+
+        All connections must be closed already, so that the threads end by themselves.
+        """
         self._threads.shutdown(wait=False)

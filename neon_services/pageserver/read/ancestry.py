@@ -16,7 +16,7 @@ _ALTER_SYSTEM_HI, _FOLLOWED_HI = (np.uint64(aux_file(path)[0]) for path in (ALTE
 
 
 class Readable(Protocol):
-    """What reads need of a timeline."""
+    """The interface that reads need of a timeline."""
 
     ancestor_lsn: Lsn
     layer_map: LayerMap
@@ -33,7 +33,7 @@ class Readable(Protocol):
 
 
 def inherited(key_hi: U64Array) -> np.ndarray:
-    """For which keys a branch has its ancestor's value, as a mask."""
+    """Return a mask of the keys whose values a branch inherits from its ancestor."""
     return np.asarray(
         ~np.isin(key_hi >> np.uint64(56), NOT_INHERITED_FIELD1) | (key_hi == _ALTER_SYSTEM_HI) | (key_hi == _FOLLOWED_HI)
     )

@@ -14,7 +14,7 @@ from neon_services.pageserver.read.reconstruct import History, Reconstructor, Re
 
 
 class Era(NamedTuple):
-    """It begins where the one before ends."""
+    """The part of a history that one older major version has written. It begins where the previous era ends."""
 
     pg_version: int
     last_lsn: Lsn
@@ -24,7 +24,10 @@ class Era(NamedTuple):
 async def reconstruct_across(
     eras: Sequence[Era], own: Reconstructor, key_hi: Sequence[int], key_lo: Sequence[int], histories: list[History], lsn: Lsn
 ) -> list[Any]:
-    """As ``Reconstructor.reconstruct``, for histories that may begin in these eras, oldest first. Changes the histories."""
+    """Reconstruct values like ``Reconstructor.reconstruct``, from histories that may begin in older eras.
+
+    ``eras`` is ordered oldest first. This modifies ``histories``.
+    """
     failures: dict[int, RedoFailed] = {}
     for era in eras:
         cuts = [bisect_right(history.lsns, era.last_lsn) for history in histories]

@@ -40,20 +40,23 @@ class Snapshot:
         )
 
     async def values(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[Any]:
-        """Each is bytes, MissingKey or RedoFailed."""
+        """Return the value of each key as bytes, MissingKey or RedoFailed."""
         return await self._timeline.thread_reads.values(key_hi, key_lo, lsn, PinnedRead(self._timeline, self._view))
 
     async def readable(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> np.ndarray:
-        """Which keys have a complete history, as a mask. It reads only index blocks."""
+        """Return a mask of the keys that have a complete history. This reads only index blocks."""
         probes = await self._probe(_TO_BASE, INVALID_LSN, key_hi=key_hi, key_lo=key_lo, lsn=lsn, inherited=inherited(key_hi))
         return np.asarray(probes["status"] == _DONE)
 
     async def deltas(self, key_hi: U64Array, key_lo: U64Array, floor: Lsn, lsn: Lsn, with_bytes: np.ndarray) -> np.ndarray:
-        """For each key, a ``Probe`` of probe.h: of all its rows in deltas and in memory from ``floor`` to ``lsn``."""
+        """Return, for each key, a ``Probe`` (see probe.h) of all its rows in deltas and in memory from ``floor`` to ``lsn``."""
         return await self._probe(_ALL_DELTAS, floor, key_hi=key_hi, key_lo=key_lo, lsn=lsn, with_bytes=with_bytes)
 
     async def routes(self, key_hi: U64Array, key_lo: U64Array, lsns: U64Array) -> tuple[np.ndarray, np.ndarray]:
-        """For each read, a digest of the own layers that it may visit, and whether the last is an image. It opens no file."""
+        """Return, for each read, a digest of this timeline's layers that it may visit, and whether the last is an image.
+
+        This opens no file.
+        """
         probes = await self._probe(_LAYERS_ONLY, INVALID_LSN, key_hi=key_hi, key_lo=key_lo, lsn=lsns)
         return probes["digest"], probes["status"] == _DONE
 

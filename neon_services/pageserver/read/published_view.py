@@ -24,7 +24,7 @@ from neon_services.pageserver.layers.values import split_key
 
 
 class Retention(Protocol):
-    """Which LSNs of a timeline can be read: see timeline/retention.py."""
+    """The interface that says which LSNs of a timeline can be read. See timeline/retention.py."""
 
     cutoff_lsn: Lsn
 

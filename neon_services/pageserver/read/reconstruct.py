@@ -34,7 +34,7 @@ class Redo(Protocol):
 
 @dataclass(slots=True)
 class History:
-    """What a read found for one key: newest base (or nothing) and the records after it, oldest first."""
+    """The rows that a read found for one key: the newest base, if any, and the records after it, oldest first."""
 
     kinds: list[int] = field(default_factory=list)
     lsns: list[Lsn] = field(default_factory=list)

@@ -64,12 +64,12 @@ def _is_size(key_lo: U64Array) -> np.ndarray:
 
 
 def are_pages(key_hi: U64Array, key_lo: U64Array) -> np.ndarray:
-    """Which keys ``ThreadReads.read_pages`` can read, as a mask."""
+    """Return a mask of the keys that ``ThreadReads.read_pages`` can read."""
     return np.asarray(keys.of_relations(key_hi, key_lo) & ~_is_size(key_lo))
 
 
 class Source(Level, Protocol):
-    """What this needs of a timeline."""
+    """The interface that ``ThreadReads`` needs of a timeline."""
 
     tenant_id: TenantId
     pg_version: int
@@ -90,7 +90,7 @@ class Source(Level, Protocol):
 
 
 class ThreadReads:
-    """One timeline, as threads see it. A caller that passes ``address`` to C keeps this object meanwhile."""
+    """Reads one timeline in C threads. A caller that passes ``address`` to C must keep this object alive meanwhile."""
 
     def __init__(self, timeline: Source, resources: ThreadResources) -> None:
         self._timeline = timeline
@@ -194,7 +194,10 @@ class ThreadReads:
         return await self._pages(PinnedRead(timeline), key_hi, key_lo, lsn, pages, remember, stored)
 
     async def fill_pages(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn, pages: U8Array) -> dict[int, Any]:
-        """As ``read_pages`` at an LSN that the caller keeps; keys that are left come with what ``values`` gives for them."""
+        """Read pages like ``read_pages``, at an LSN that the caller retains.
+
+        Return the result of ``values`` for each key that is left, by the key's index.
+        """
         pinned = PinnedRead(self._timeline)
         left = await self._pages(pinned, key_hi, key_lo, lsn, pages, lsn <= self._timeline.last_record_lsn)
         if not len(left):
@@ -275,14 +278,14 @@ class ThreadReads:
     def _read_pages(
         self, pinned: PinnedRead, reads: np.ndarray, _pages: U8Array, remember: bool, stored: U32Array | None
     ) -> None:
-        """Blocking. The argument ``_pages`` keeps their memory alive when the caller is cancelled."""
+        """Read pages in a blocking C call. The argument ``_pages`` keeps their memory alive when the caller is cancelled."""
         lengths = None if stored is None else stored.ctypes.data
         _library().timeline_read(
             self.address_for(pinned), ctypes.byref(pinned.call), reads.ctypes.data, len(reads), remember, lengths
         )
 
     def _read_histories(self, pinned: PinnedRead, reads: np.ndarray, lsn: Lsn, found: list[Any]) -> None:
-        """Blocking. Each finished read gets its image, its MissingKey or its History."""
+        """Store in ``found`` the image, MissingKey or History of each read that finishes. This call blocks."""
         call, room, needed = ctypes.byref(pinned.call), 0, len(reads) * _HISTORY_BYTES
         while needed > room:
             out, room, were_left = np.empty(needed, np.uint8), needed, reads["status"] == _LEFT

@@ -50,13 +50,13 @@ KeyRange = tuple[int, int]
 
 
 class Verified(Source, Protocol):
-    """What this needs of a timeline."""
+    """The interface that ``Verification`` needs of a timeline."""
 
     def branch_points(self) -> list[Lsn]: ...
 
 
 class Verification:
-    """Of one change. Its methods raise VerificationFailed, and the errors of reads."""
+    """Verifies one change of a timeline's layers. Its methods raise VerificationFailed, and the errors of reads."""
 
     def __init__(self, timeline: Verified, draft: Draft, flushed: InMemoryLayer | None = None) -> None:
         self._timeline, self._flushed, self._threads = timeline, flushed, timeline.layer_map.environment.writers
@@ -124,7 +124,7 @@ class Verification:
             _refuse(hi, lo, lost, lsn, "would be lost")
 
     async def _keys_below(self, image: LayerName) -> tuple[U64Array, U64Array]:
-        """Of all layers that this image hides, down to the older images."""
+        """Return the keys of all layers that this image hides, down to the older images."""
         found, ranges = [(np.empty(0, np.uint64),) * 2], [(image.key_start, image.key_end)]
         level: Readable = self._timeline
         files, in_memory, end = self._before.files, list[InMemoryLayer](), image.lsn_end
@@ -143,7 +143,7 @@ class Verification:
         return unique_keys(*map(np.concatenate, zip(*found, strict=True)))
 
     async def _are_live(self, hi: U64Array, lo: U64Array, lsn: Lsn) -> np.ndarray:
-        """All keys are, except for pages beyond the end of their relation."""
+        """Return a mask of the live keys, which are all keys except pages beyond the end of their relation."""
         live, last = ~are_pages(hi, lo), np.uint64(keys.SIZE_BLOCK)
         pages = np.flatnonzero(~live)
         _, first, fork = np.unique(in_key_order(hi[pages], lo[pages] | last), return_index=True, return_inverse=True)

@@ -21,13 +21,13 @@ _GENERATION = "generation"
 
 
 class IndexCopies:
-    """In the directory of one tenant shard. All methods block, and raise OSError."""
+    """The index copies in the directory of one tenant shard. All methods block, and raise OSError."""
 
     def __init__(self, tenant_directory: Path, disk: Disk) -> None:
         self._directory, self._disk = tenant_directory / "indexes", disk
 
     def generation(self) -> int | None:
-        """Of the last attachment on this node, which has written the copies."""
+        """Return the generation of the last attachment on this node, which wrote the copies, or None if it is unknown."""
         text = self._read(_GENERATION)
         return int(text) if text.isdigit() else None
 

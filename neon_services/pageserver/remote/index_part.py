@@ -92,7 +92,7 @@ class IndexPart:
         return _canonical(body | {"checksum": f"{crc32c(_canonical(body)):08x}"})
 
     def _body(self, version: int) -> dict[str, Any]:
-        """All but the layers."""
+        """Return the JSON fields of the index, without the layers."""
         body: dict[str, Any] = {
             "version": version,
             **self.extra,
@@ -167,7 +167,10 @@ class IndexPart:
 
 
 def lists_named(content: bytes) -> list[str]:
-    """By an index. None by one that is malformed, of which ``IndexPart.parse`` says more."""
+    """Return the layer lists that an index names, or an empty list if the index is malformed.
+
+    ``IndexPart.parse`` reports what is wrong with such an index.
+    """
     try:
         names = json.loads(content)["layer_lists"] if b'"layer_lists"' in content else []
         return [name for name in names if parse_list_generation(name) is not None]
@@ -204,17 +207,17 @@ async def self_contained(index: IndexPart, content: bytes) -> bytes:
 
 
 def _canonical(body: dict[str, Any]) -> bytes:
-    """What the checksum (CRC-32C) is of: the same for the same content, however it was laid out."""
+    """Return the canonical JSON that the CRC-32C covers. It is the same for the same content, whatever the layout was."""
     return json.dumps(body, sort_keys=True, separators=(",", ":")).encode()
 
 
 def _members(leaf: Node[LayerMetadata]) -> bytes:
-    """Its part of ``layer_metadata``."""
+    """Return a leaf's part of the JSON object ``layer_metadata``, without braces."""
     return _canonical({text: entry(layer) for text, (_, layer) in zip(leaf.texts, leaf.items, strict=True)})[1:-1]
 
 
 def layer_metadata(layers: Iterable[Layer]) -> dict[LayerName, LayerMetadata]:
-    """What an index says about these layers."""
+    """Return the index entries of these layers."""
     return {layer.name: LayerMetadata.of(layer) for layer in layers}
 
 
@@ -254,12 +257,12 @@ async def newest_generation(remote: RemoteStorage, owner: LayerOwner) -> int:
 
 
 async def list_timelines(remote: RemoteStorage, shard: TenantShardId) -> set[TimelineId]:
-    """Those that have any object. Raises RemoteStorageError."""
+    """Return the timelines that have any object in remote storage. Raises RemoteStorageError."""
     return {TimelineId.parse(name) for name in await remote.list_directories(timelines_prefix(shard)) if len(name) == 32}
 
 
 async def list_tenant(remote: RemoteStorage, shard: TenantShardId) -> dict[str, dict[str, StoredObject]]:
-    """All objects, by timeline and name. Raises RemoteStorageError."""
+    """Return all objects of a tenant shard's timelines, by timeline and name. Raises RemoteStorageError."""
     found: dict[str, dict[str, StoredObject]] = defaultdict(dict)
     prefix = timelines_prefix(shard)
     for stored in await remote.list_objects(prefix):

@@ -55,7 +55,7 @@ def extended(
 
 
 def entries_after(chain: Sequence[LayerList], layers: Listing) -> dict[str, Any]:
-    """What the index has to say itself."""
+    """Return the layer entries that the index itself must hold: the changes since the end of its chain of lists."""
     added, removed = layers.changes_since(_end(chain))
     return _entries([*added, *((name, None) for name in removed)])
 
@@ -65,7 +65,10 @@ def entry(layer: LayerMetadata) -> dict[str, Any]:
 
 
 def apply_entries(layers: dict[LayerName, LayerMetadata], entries: Mapping[str, Any]) -> None:
-    """Raises KeyError, TypeError, AttributeError or ValueError when they are malformed."""
+    """Apply added and removed entries to ``layers``.
+
+    Raises KeyError, TypeError, AttributeError or ValueError if the entries are malformed.
+    """
     for text, found in entries.items():
         name, _ = parse_layer_name(text)
         if found is None:
@@ -75,7 +78,7 @@ def apply_entries(layers: dict[LayerName, LayerMetadata], entries: Mapping[str, 
 
 
 def apply_list(layers: dict[LayerName, LayerMetadata], name: str, content: bytes) -> None:
-    """Raises as ``apply_entries``."""
+    """Verify a layer list's checksum, and apply its entries to ``layers``. Raises the errors of ``apply_entries``."""
     if not is_intact_list(name, content):
         raise ValueError(f"its list {name} fails its checksum")
     for line in content.splitlines():
@@ -88,7 +91,7 @@ def is_intact_list(name: str, content: bytes) -> bool:
 
 
 def parse_list_generation(object_name: str) -> int | None:
-    """None for an object that is no list."""
+    """Return the generation in the name of a layer list, or None if the object is not a layer list."""
     match = _PATTERN.fullmatch(object_name)
     return None if match is None else int(match[2], 16)
 

@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 
 class Restore:
-    """From the directory of one tenant shard. The methods raise RemoteStorageError and OSError."""
+    """Restores lost objects from the directory of one tenant shard. The methods raise RemoteStorageError and OSError."""
 
     def __init__(self, remote: RemoteStorage, environment: LayerEnvironment, shard: TenantShardId, directory: Path) -> None:
         self._remote, self._environment, self._shard = remote, environment, shard

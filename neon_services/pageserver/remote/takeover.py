@@ -43,7 +43,7 @@ _MARK_KEPT_S = 24 * 3600  # an attachment that should have ended does not write 
 
 
 def deletion_mark() -> bytes:
-    """What takes the place of the index when a timeline's last layer is deleted."""
+    """Return the content that replaces the index when a timeline's last layer is deleted."""
     return b'{"deleted": %d}' % time.time()
 
 
@@ -52,7 +52,10 @@ def is_expired(deleted_s: float) -> bool:
 
 
 async def find_marks(remote: RemoteStorage, shard: TenantShardId, generation: int) -> dict[TimelineId, float]:
-    """Of a tenant with many timelines: those whose only object has the size of a mark, with its time. No index is so short."""
+    """Return the timelines whose only object has the size of a deletion mark, each with that object's time.
+
+    No index is so short. For a tenant with few timelines, return nothing.
+    """
     timelines = await list_timelines(remote, shard)
     listing, marks = await list_tenant(remote, shard) if len(timelines) > FEW_TIMELINES else {}, {}
     for timeline in timelines:

@@ -67,7 +67,7 @@ class _Round:
         return bool(self.layers or self.index is not None or self.deletions)
 
     def followed_by(self, later: "_Round") -> "_Round":
-        """Both in one round."""
+        """Combine this round and a later one into a single round."""
         deletions = _without(self.deletions, later.layers) + later.deletions
         return _Round(self.layers + later.layers, later.index or self.index, deletions)
 
@@ -153,7 +153,7 @@ class UploadQueue:
         return self._upload_failures + self._deletion_failures
 
     def allow_deletions(self, allowed: bool) -> None:
-        """False in attach mode Multi: deletions wait until Single."""
+        """Allow or hold back deletions. In attach mode Multi they wait until the mode is Single."""
         self._may_delete = allowed
         self._wake_deletions.set()
 
@@ -280,7 +280,7 @@ class UploadQueue:
             self._progress.notify_all()
 
     async def _upload_index(self, index: IndexPart) -> list[str]:
-        """With a new list if one is due. The keys of the lists that it does not name any more."""
+        """Upload the index, with a new layer list if one is due. Return the keys of the lists that the index no longer names."""
         usable = [] if any(one.name in self._distrusted for one in self._lists) else self._lists
         encode = partial(_encode, index, usable, self._generation)
         try:
@@ -329,7 +329,7 @@ class UploadQueue:
                 await asyncio.sleep(backoff.delay_s(self._deletion_failures, _BACKOFF_MIN_S, _BACKOFF_MAX_S))
 
     async def _delete_released(self) -> None:
-        """One attempt."""
+        """Make one attempt to delete the released objects."""
         # only what was released before the look at the generation: a newer attachment has read those indexes
         checked = dict(self._released)
         ours = await self._is_ours()

@@ -74,14 +74,20 @@ async def bootstrap_timeline(
 
 
 class Templates:
-    """One for each major. It is made again when packages change: initdb records the system's collations and their versions."""
+    """Caches one initdb template for each major version.
+
+    A template is made again when packages change, because initdb records the system's collations and their versions.
+    """
 
     def __init__(self) -> None:
         self._made: dict[Path, tuple[list[float], Template]] = {}
         self._making = asyncio.Lock()
 
     async def get(self, pg_bin_dir: Path, pg_version: int, work_dir: Path) -> Template:
-        """Raises as ``bootstrap_timeline``."""
+        """Return the template of a major version, making it if it is missing or outdated.
+
+        Raises the errors of ``bootstrap_timeline``.
+        """
         async with self._making:
             files = (pg_bin_dir / "initdb", pg_bin_dir / "postgres", *_SYSTEM_FILES)
             stamp = [time.time() // _TEMPLATE_LIFE_S, *(path.stat().st_ctime for path in files if path.exists())]
@@ -138,7 +144,10 @@ def _run(command: list[str], user: pwd.struct_passwd | None, pg_version: int) ->
 
 
 def unprivileged_user(directory: Path) -> pwd.struct_passwd | None:
-    """Who runs Postgres's programs when we are root; the directory is given to them."""
+    """If this process is root, give the directory to the user who runs Postgres's programs, and return that user.
+
+    Otherwise return None.
+    """
     if os.geteuid() != 0:
         return None
     try:
@@ -150,7 +159,7 @@ def unprivileged_user(directory: Path) -> pwd.struct_passwd | None:
 
 
 def _read_stopped_cluster(data: Path) -> tuple[ControlFile, bytes]:
-    """Its control file and its checkpoint record."""
+    """Return the control file and the checkpoint record of a cleanly stopped cluster."""
     control = ControlFile.parse((data / "global/pg_control").read_bytes())
     if control.state != DBState.SHUTDOWNED:
         raise CorruptionError(f"the cluster to import was not shut down cleanly (pg_control state {control.state})")

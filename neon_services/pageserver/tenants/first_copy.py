@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 async def import_first_copy(messages: AsyncIterator[bytes], major: int, make: TimelineFactory) -> Timeline:
-    """From the messages of protocols/follow.py. Raises ProtocolViolation, CorruptionError."""
+    """Make a timeline from the messages of protocols/follow.py. Raises ProtocolViolation, CorruptionError."""
     first = await anext(messages, b"")
     start_lsn = Lsn(_origin(first).start_lsn)
     first_lsn, control = Lsn(start_lsn - IMPORT_LSNS), None

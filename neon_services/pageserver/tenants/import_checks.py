@@ -44,14 +44,14 @@ def _line(statement: str, *parts: sql.Composable) -> str:
 
 @dataclass(slots=True)
 class BackupChecks:
-    """Of one import."""
+    """The checks of one import from a base backup, with their warnings."""
 
     consent: Consent
     warnings: list[str] = field(default_factory=list)
     _settings: dict[str, str] = field(default_factory=dict)
 
     def read_configuration(self, data: Path) -> None:
-        """Before the recovery, which removes it."""
+        """Read the source's settings from its configuration files. Call this before the recovery, which removes them."""
         if not (data / "postgresql.conf").is_file():
             self.warnings.append("the backup has no postgresql.conf: give the compute the source's settings in the inventory")
         for path in filter(Path.is_file, (data / "postgresql.conf", data / "postgresql.auto.conf")):
@@ -64,7 +64,7 @@ class BackupChecks:
                     self._settings[name.lower()] = bare or re.sub(r"'(')|\\(.)", lambda found: found[1] or found[2], quoted)
 
     def apply(self, data: Path, run: Run) -> str:
-        """After the recovery; why the import is refused."""
+        """Check the recovered cluster and adapt it for the import. Return why the import is refused, or an empty string."""
 
         def rows(query: str, database: str = "template1") -> list[list[Any]]:
             path = data.with_name("rows")

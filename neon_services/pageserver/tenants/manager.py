@@ -54,7 +54,7 @@ class TenantManager:
 
     @property
     def directory(self) -> Path:
-        """Where the tenants' files are."""
+        """Return the directory that holds the tenants' files."""
         return self._directory
 
     # -- start and stop
@@ -125,7 +125,7 @@ class TenantManager:
         return self._directory.exists() and shutil.disk_usage(self._directory).free < _ROOM_MIN_BYTES
 
     def why_unavailable(self) -> str | None:
-        """Why this node cannot look after tenants now, though it answers."""
+        """Return why this node cannot serve tenants now although it answers, or None if it can."""
         if self.disk_is_full():
             return f"the disk of {self._directory} is full"
         return "the pageserver is starting" if self.starting else None
@@ -172,7 +172,7 @@ class TenantManager:
         return [tenant for shard, tenant in sorted(self.tenants.items()) if shard.tenant_id == tenant_id]
 
     def timelines(self) -> list[Timeline]:
-        """All timelines of all tenants."""
+        """Return all timelines of all tenants."""
         return [timeline for tenant in self.tenants.values() for timeline in tenant.timelines.values()]
 
     def lost_objects(self) -> int:

@@ -10,7 +10,7 @@ _OWN_ALERTS = (Cause.LOST_OBJECTS, Cause.VERIFICATION)
 
 
 def problems_of(tenants: Iterable[Tenant]) -> list[Problem]:
-    """One for each kind of fault, however many tenants have it."""
+    """Return one problem for each kind of fault, however many tenants have that fault."""
     found: dict[tuple[str, Cause], list[str]] = defaultdict(list)
     for tenant in tenants:
         for kind, cause, example in _faults(tenant):

@@ -48,7 +48,10 @@ class Heatmap(Struct):
 
 
 def heatmap_of(timelines: Iterable[Timeline]) -> Heatmap:
-    """Of an attached tenant. A layer that the bucket has lost stays in it: the secondary may have the last copy."""
+    """Return the heatmap of an attached tenant.
+
+    It includes layers that the bucket has lost, because the secondary may have the last copy.
+    """
     layers = [
         layer
         for timeline in timelines
@@ -60,7 +63,10 @@ def heatmap_of(timelines: Iterable[Timeline]) -> Heatmap:
 
 
 class Downloads:
-    """What all secondaries of a pageserver share. One downloads at a time, because a download passes through memory."""
+    """The download state that all secondaries of a pageserver share.
+
+    Only one downloads at a time, because a download passes through memory.
+    """
 
     def __init__(self, remote: RemoteStorage, disk: Disk) -> None:
         self.remote, self.disk = remote, disk
@@ -79,7 +85,7 @@ class Secondary:
         self.told_at = time.time()
 
     def follow(self, heatmap: Heatmap) -> None:
-        """Have these layers and no others, in the background. Raises ValueError."""
+        """Start to make the local layers match the heatmap exactly, in the background. Raises ValueError."""
         wanted = {}
         for layer in heatmap.layers:
             timeline_id, (name, generation) = TimelineId.parse(layer.timeline_id), parse_layer_name(layer.name)

@@ -33,7 +33,7 @@ from neon_services.wal.control_data import ControlFile
 
 
 def _identifier(control: ControlFile) -> bytes:
-    """As it stands in the first page of a WAL segment."""
+    """Return the system identifier as it is stored in the first page of a WAL segment."""
     return control.system_identifier.to_bytes(8, "little")
 
 

@@ -158,7 +158,11 @@ class Tenant(TenantTimelines):
             self._activate(timeline)
 
     async def _restore_indexes(self) -> None:
-        """Without a control plane to say that the tenant belongs here, an empty prefix may be that of a wrong bucket."""
+        """Upload lost indexes from their local copies.
+
+        If the tenant's prefix is empty, do so only when a control plane says that the tenant belongs here, because the bucket
+        may be the wrong one.
+        """
         remote = self.node.remote
         restore = Restore(remote, self.node.environment, self.shard, self.directory)
         if self.conf.mode == "AttachedStale" or self.timelines or not restore.local_timelines():

@@ -35,7 +35,7 @@ class TimelineCreation:
         self.under_way: dict[TimelineId, tuple[asyncio.Task[Timeline], TimelineId | None]] = {}
 
     def branches_of(self, ancestor_id: TimelineId) -> list[TimelineId]:
-        """Those that are being made."""
+        """Return the branches of a timeline that are still being created."""
         return [timeline_id for timeline_id, (_, ancestor) in self.under_way.items() if ancestor == ancestor_id]
 
     async def create(
@@ -69,14 +69,21 @@ class TimelineCreation:
         return await self._begin(timeline_id, None, lambda: self._fill(timeline_id, 0, fill))
 
     async def upgrade(self, timeline_id: TimelineId, ancestor: Timeline, lsn: Lsn, fill: Fill) -> Timeline:
-        """The same over what it inherits from an ancestor of an older major. Raises GarbageCollected, too."""
+        """Make a timeline of what ``fill`` ingests on top of an ancestor of an older major version.
+
+        Raises ApiError, GarbageCollected and what ``fill`` raises.
+        """
         if timeline_id in self._tenant.timelines:
             raise ApiError(409, f"timeline {timeline_id} already exists: upgrade into a new one")
         if not ancestor.ancestor_lsn <= lsn <= ancestor.last_record_lsn:
             raise ApiError(406, f"{format_lsn(lsn)} is not in the history of timeline {ancestor.timeline_id}")
 
         async def fill_and_upload(factory: TimelineFactory) -> Timeline:
-            """It may replace a production branch, so the bucket must have what it inherits before it has its index."""
+            """Fill the timeline, then upload its ancestor's layers.
+
+            The timeline may replace a production branch, so the bucket must have the inherited data before it has the
+            timeline's index.
+            """
             timeline = await fill(factory)
             await ancestor.freeze_and_flush()
             await ancestor.uploads.wait()

@@ -30,7 +30,7 @@ class TimelineFactory(Protocol):
 
 
 class TimelineServices(Protocol):
-    """What the layers above the storage engine do for a timeline."""
+    """The services that the code above the storage engine provides for a timeline."""
 
     async def bootstrap(
         self, shard: TenantShardId, timeline_id: TimelineId, pg_version: int, make: TimelineFactory
@@ -46,7 +46,7 @@ class TimelineServices(Protocol):
 
 @dataclass(slots=True)
 class NodeResources:
-    """What all tenants of the process share."""
+    """The resources that all tenants of the process share."""
 
     environment: LayerEnvironment
     reconstructor: Callable[[TenantId, int], Reconstructor]  #: by tenant and Postgres major
@@ -86,7 +86,7 @@ class TenantTimelines:
         return timeline
 
     def refuse_if_superseded(self, timeline: Timeline) -> None:
-        """Whoever has the tenant now would not know what is made or deleted here. Raises ApiError."""
+        """Raise ApiError if the tenant has a newer attachment, which would not know of timelines that are made or deleted here."""
         if timeline.uploads.superseded:
             raise ApiError(
                 409, f"tenant {self.shard} is attached elsewhere with a newer generation: make and delete timelines there"

@@ -30,7 +30,7 @@ class UpcallError(NeonError):
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """What the control plane wants of one tenant shard on this node."""
+    """The mode and generation that the control plane assigns to one tenant shard on this node."""
 
     mode: str
     generation: int | None
@@ -57,7 +57,7 @@ class ControlPlane:
             await asyncio.sleep(next(delays))
 
     async def validate(self, generations: dict[TenantShardId, int]) -> set[TenantShardId]:
-        """Those whose generation is still the newest. Raises UpcallError."""
+        """Return the shards whose generation is still the newest. Raises UpcallError."""
         valid: set[TenantShardId] = set()
         items = sorted(generations.items())
         for first in range(0, len(items), _VALIDATE_MAX):

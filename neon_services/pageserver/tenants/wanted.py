@@ -12,11 +12,11 @@ class Wanted:
         self._loaded: dict[TimelineId, asyncio.Event] = {}
 
     async def wait(self, timeline_id: TimelineId) -> None:
-        """Until it is loaded, or the tenant's load has ended."""
+        """Wait until the timeline is loaded, or the tenant's load has ended."""
         await self._loaded.setdefault(timeline_id, asyncio.Event()).wait()
 
     def unread(self, unread: Collection[TimelineId], indexes: Mapping[TimelineId, IndexPart]) -> list[TimelineId]:
-        """Those of ``unread`` whose index is the next one that a wanted timeline needs: its own, or an ancestor's."""
+        """Return the timelines in ``unread`` whose index a wanted timeline needs next: its own index, or an ancestor's."""
         lacking = (_lineage(timeline_id, indexes)[-1] for timeline_id in self._loaded)
         return [timeline_id for timeline_id in dict.fromkeys(lacking) if timeline_id in unread]
 

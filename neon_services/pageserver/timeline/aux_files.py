@@ -7,7 +7,7 @@ from neon_services.protocols.aux_files import decode_aux_files
 
 
 async def read_aux_file(timeline: Timeline, path: str, lsn: Lsn) -> bytes:
-    """Its content, which is empty if there is no such file. Raises the errors of reads."""
+    """Return the content of an aux file, which is empty if there is no such file. Raises the errors of reads."""
     try:
         return dict(decode_aux_files(await timeline.get(*aux_file(path), lsn))).get(path, b"")
     except MissingKey:

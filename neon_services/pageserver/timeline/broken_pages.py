@@ -15,7 +15,7 @@ _RELATIONS_MAX = 16
 
 
 class BrokenPages:
-    """One page of each relation. A compute does without a broken page of a visibility or free space map."""
+    """Remembers one broken page of each relation. A compute can do without a broken page of a visibility or free space map."""
 
     def __init__(self) -> None:
         self._found: dict[RelTag, tuple[int, int, str]] = {}

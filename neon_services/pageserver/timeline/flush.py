@@ -58,7 +58,7 @@ class Flusher:
 
     @property
     def disk_consistent_lsn(self) -> Lsn:
-        """Everything up to here is in synced local layer files."""
+        """Return the LSN up to which all data is in synced local layer files."""
         return self._disk_consistent.lsn
 
     @property
@@ -150,7 +150,10 @@ class Flusher:
         return added
 
     async def _publish_oldest(self, added: list[Layer]) -> None:
-        """In one step: readers see the rows in the file or in memory, never in both or in neither."""
+        """Replace the oldest frozen layer with its files atomically.
+
+        Readers see the rows in the file or in memory, never in both or in neither.
+        """
         frozen, prev_record_lsn = self._frozen[0]
         if added and self._verify is not None:  # only the oldest can be: a read searches memory before any file
             try:

@@ -13,7 +13,7 @@ _NOTE = "inherited_settings_sha256"
 
 
 async def notes_of(timeline: Timeline) -> dict[str, str]:
-    """What its index must have once it has no ancestor. Raises the errors of reads."""
+    """Return the notes that the timeline's index must have once it has no ancestor. Raises the errors of reads."""
     if timeline.ancestor is None:
         return {name: value for name, value in timeline.index().extra.items() if name == _NOTE}
     key_hi, key_lo = np.array([aux_file(ALTER_SYSTEM)], np.uint64).T

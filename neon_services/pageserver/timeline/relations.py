@@ -41,7 +41,7 @@ def decode_databases(value: bytes) -> Databases:
 
 
 class KeyValues(Protocol):
-    """What a timeline stores: values of keys at any LSN."""
+    """The interface for reading a timeline's values by key at any LSN."""
 
     @property
     def last_record_lsn(self) -> Lsn: ...
@@ -130,7 +130,7 @@ class Relations:
     # -- directories
 
     async def databases(self, lsn: Lsn) -> Databases:
-        """All (tablespace, database) pairs; the value says whether there is a relation map."""
+        """Return all (tablespace, database) pairs, each mapped to whether it has a relation map."""
         return decode_databases(await self._timeline.get(*keys.DB_DIRECTORY, lsn))
 
     async def list_relations(self, lsn: Lsn, spc: int | None = None, db: int | None = None) -> list[RelTag]:
@@ -191,5 +191,5 @@ def _decode_size(value: object) -> int | None:
 
 
 def forks_of(spc: int, db: int, rel: int) -> Iterable[RelTag]:
-    """All four forks of a relation."""
+    """Return the tags of all four forks of a relation."""
     return (RelTag(spc, db, rel, fork) for fork in range(4))

@@ -51,7 +51,7 @@ async def read_segment(timeline: Timeline, kind: int, segment: int, pages: int, 
 
 
 async def read_segments(timeline: Timeline, kind: int, segments: Sequence[tuple[int, int]], lsn: Lsn) -> list[bytes]:
-    """The same for several (segment, pages) in one read."""
+    """Return the contents of several SLRU segments, each given as (segment, pages), in one read."""
     halves = [keys.slru_block(kind, segment, block) for segment, pages in segments for block in range(pages)]
     values = await timeline.get_many([hi for hi, _ in halves], [lo for _, lo in halves], lsn)
     for value in values:

@@ -68,7 +68,7 @@ class WalSource(Protocol):
     """The connection to a safekeeper whose WAL a timeline ingests. It may hold WAL back to ingest more at a time."""
 
     def lsn_is_awaited(self) -> None:
-        """Somebody has begun to wait for an LSN above ``last_record_lsn``: hold nothing back."""
+        """Stop holding WAL back, because a reader has begun to wait for an LSN above ``last_record_lsn``."""
 
     async def ingest_latest(self, timeout_s: float) -> None:
         """Return when all WAL that the safekeeper has by now is ingested. Raises LsnTimeout."""
@@ -76,7 +76,7 @@ class WalSource(Protocol):
 
 @dataclass
 class TimelineResources:
-    """What a timeline needs from tenant and process."""
+    """The resources that a timeline needs from its tenant and the process."""
 
     environment: LayerEnvironment
     reconstructor: Reconstructor
@@ -158,7 +158,7 @@ class Timeline:
 
     @property
     def disk_consistent_lsn(self) -> Lsn:
-        """Everything up to here is in synced local layer files."""
+        """Return the LSN up to which all data is in synced local layer files."""
         return self._flusher.disk_consistent_lsn
 
     def branch_points(self) -> list[Lsn]:
@@ -175,11 +175,11 @@ class Timeline:
 
     @property
     def consistent_lsn(self) -> Lsn:
-        """Below it, the pages are those of a base backup that its WAL has yet to repair."""
+        """Return the LSN below which the pages are those of a base backup that its WAL has not yet made consistent."""
         return Lsn(max(one.origin.consistent_lsn if one.origin else 0 for one in self.lineage()))
 
     def is_at_branch_point(self, lsn: Lsn) -> bool:
-        """Whether this timeline is a branch, and has no WAL of its own up to this LSN."""
+        """Return whether this timeline is a branch that has no WAL of its own up to this LSN."""
         return INVALID_LSN < lsn == self.ancestor_lsn
 
     def index(self) -> IndexPart:
@@ -256,7 +256,10 @@ class Timeline:
         await self.uploads.wait()
 
     def stand_alone(self, notes: Mapping[str, str] = {}) -> None:
-        """All that was inherited is in its own layers: forget the ancestor, here and in the index, which keeps the notes."""
+        """Drop the ancestor, in memory and in the index, and add the notes to the index.
+
+        All inherited data must already be in the timeline's own layers.
+        """
         self.ancestor, self._index = None, dataclasses.replace(self._index, ancestor_timeline=None)
         self.note_in_index(notes)
         self.retention.advance(self.ancestor_lsn, time.time_ns() // 1_000_000)
@@ -264,7 +267,7 @@ class Timeline:
         self.uploads.upload([])
 
     def follow(self, origin: Origin) -> None:
-        """Before its first index."""
+        """Record the outside Postgres that this timeline follows. Call this before the timeline's first index is written."""
         self.origin = origin
         self.note_in_index({_ORIGIN: msgspec.to_builtins(origin)})
 
@@ -397,7 +400,7 @@ class Timeline:
         return self._last_record.waiting or self._taken_in.waiting
 
     def wal_taken_in(self, lsn: Lsn) -> None:
-        """All WAL up to there has gone through the decoder."""
+        """Record that all WAL up to the LSN has gone through the decoder."""
         self._taken_in.advance(lsn)
 
     def _lsn_is_awaited(self) -> None:
@@ -421,7 +424,10 @@ class Timeline:
     # -- reads
 
     def retention_at(self, lsn: Lsn) -> Retention:
-        """What says whether an LSN can be read: of the timeline whose history a read there sees, maybe an ancestor."""
+        """Return the retention that decides whether an LSN can be read.
+
+        It is an ancestor's if the LSN is below the branch point.
+        """
         return self.retention if self.ancestor is None or lsn >= self.ancestor_lsn else self.ancestor.retention_at(lsn)
 
     def grant_lease(self, lsn: Lsn) -> int | None:
@@ -441,7 +447,10 @@ class Timeline:
             return await self.values_at(np.asarray(key_hi, np.uint64), np.asarray(key_lo, np.uint64), lsn)
 
     async def values_at(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[Any]:
-        """The same for those who write and rewrite layers: whatever is kept, and while the timeline stops, too."""
+        """Read values like ``get_many``, for the code that writes and compacts layers.
+
+        This reads whatever is still stored, also while the timeline stops.
+        """
         return await self.thread_reads.values(key_hi, key_lo, lsn)
 
     async def read_pages(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn, pages: U8Array) -> dict[int, NeonError]:
@@ -466,14 +475,14 @@ class Timeline:
         return self.thread_reads.view()
 
     async def get(self, key_hi: int, key_lo: int, lsn: Lsn) -> bytes:
-        """One value. Raises MissingKey or RedoFailed."""
+        """Return the value of one key at an LSN. Raises MissingKey or RedoFailed."""
         (value,) = await self.get_many([key_hi], [key_lo], lsn)
         if isinstance(value, bytes):
             return value
         raise value
 
     async def scan(self, start_hi: int, start_lo: int, end_hi: int, end_lo: int, lsn: Lsn) -> list[tuple[int, int, bytes]]:
-        """All existing values of the keys in ``[start, end)`` in key order; for ranges of metadata keys."""
+        """Return all existing values of the keys in ``[start, end)``, in key order. This is meant for ranges of metadata keys."""
         with self.retention_at(lsn).reading(lsn):
             hi, lo = await keys_in_range(self, (start_hi, start_lo), (end_hi, end_lo), lsn)
             values = await self.get_many(hi, lo, lsn)

@@ -46,12 +46,12 @@ class TimelineUploads:
 
     @property
     def remote_consistent_lsn(self) -> Lsn:
-        """Everything up to here is in remote storage and in an uploaded index (Neon's "projected" value)."""
+        """Return the LSN up to which all data is in remote storage and in an uploaded index (Neon's "projected" value)."""
         return self._remote_consistent.lsn
 
     @property
     def remote_consistent_lsn_visible(self) -> Lsn:
-        """What safekeepers may be told."""
+        """Return the remote consistent LSN that safekeepers may be told, because the generation was validated after its upload."""
         return self._validated_lsn
 
     def validated(self, lsn: Lsn) -> None:
@@ -142,7 +142,7 @@ class TimelineUploads:
             layer.when_unused(self._delete_object)
 
     def may_be_ours(self, key: str) -> bool:
-        """Whether this attachment may have written the layer since the timeline was loaded."""
+        """Return whether this attachment may have written the layer since the timeline was loaded."""
         written = None if self._queue is None else self._queue.written
         return written is None or key in written
 

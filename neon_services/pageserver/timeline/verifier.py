@@ -26,14 +26,14 @@ _NOTE = "failed_verification"  # in the index
 
 
 def drafted(view: LayerView, listing: LayerTree[LayerMetadata], add: Sequence[Layer], remove: Sequence[Layer]) -> Draft:
-    """With the tables that readers in C will need."""
+    """Return a draft of a layer change, with the tables that readers in C will need already built."""
     draft = Draft(view, listing, add, remove)
     FileTable(draft.view)
     return draft
 
 
 class Verifier:
-    """Of one timeline."""
+    """Verifies the layer changes of one timeline, and remembers the first failure."""
 
     def __init__(self, timeline: Verified, uploads: TimelineUploads, index_notes: Mapping[str, Any]) -> None:
         self._timeline, self._uploads = timeline, uploads
@@ -45,7 +45,7 @@ class Verifier:
         return others | {_NOTE: self.failure} if self.failure else others
 
     def refuse_rewrites(self) -> None:
-        """Raises VerificationFailed while compaction is stopped."""
+        """Raise VerificationFailed if compaction is stopped."""
         if self.failure:
             raise VerificationFailed(
                 f"compaction of timeline {self._timeline} is stopped, see docs/operate/verification.md: {self.failure}"

@@ -27,7 +27,7 @@ class WalArrivals:
 
     @property
     def noted_lsn(self) -> Lsn:
-        """Up to where the WAL is noted."""
+        """Return the LSN up to which the arrival of WAL is noted."""
         return self.notes[-1][0] if self.notes else INVALID_LSN
 
     def clocks(self, own_s: float, newest_commit_s: float | None, monotonic_s: float) -> tuple[float, float]:
@@ -44,10 +44,10 @@ class WalArrivals:
         return min(own_s, computes_s), max(own_s, computes_s)
 
     def note(self, lsn: Lsn, time_s: float, interval_s: float) -> bool:
-        """All WAL up to there is here now, by the clock that is ahead. False if that was noted before.
+        """Note that all WAL up to the LSN has arrived by ``time_s``. Return False if that LSN was noted before.
 
-        A note of the future is from a clock that was wrong, and goes: what it tells of is here now. The newest note gives way
-        when it came soon after the one before.
+        ``time_s`` is from the clock that is ahead. A note with a future time is from a wrong clock, and is dropped, because its
+        WAL is here now. The newest note is replaced if it came soon after the one before.
         """
         now_s = int(time_s) + 1
         self.notes = [note for note in self.notes if note[1] <= now_s]
@@ -60,7 +60,10 @@ class WalArrivals:
         return True
 
     def arrived_by(self, time_s: float) -> Lsn:
-        """Up to where the WAL was here by then. Later calls are for later times: notes from before are forgotten."""
+        """Return the LSN up to which WAL had arrived by that time.
+
+        Older notes are dropped, so later calls must pass later times.
+        """
         old = [number for number, (_, noted_s) in enumerate(self.notes) if noted_s <= time_s]
         if not old:
             return INVALID_LSN

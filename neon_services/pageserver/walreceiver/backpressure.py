@@ -10,7 +10,7 @@ SLOWDOWN_MAX = 4
 
 
 def level0_slowdown(timeline: Timeline) -> float:
-    """How many times as long as a batch took the ingest is to pause after it."""
+    """Return how long ingest must pause after a batch, as a multiple of the time that the batch took."""
     count = timeline.layer_map.view.level0_count
     if count <= BACKLOG_MIN or not timeline.conf.seconds("compaction_period"):
         return 0

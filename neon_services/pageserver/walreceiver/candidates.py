@@ -29,7 +29,7 @@ class Candidate:
 
 @dataclass(slots=True)
 class ConnectionView:
-    """What the rules need to know of the present connection; times on the caller's clock, in seconds."""
+    """The state of the current connection that the selection rules need. Times are in seconds on the caller's clock."""
 
     safekeeper_id: int
     availability_zone: str | None

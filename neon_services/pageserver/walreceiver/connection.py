@@ -52,7 +52,7 @@ _RECEIVED_RECORDS = Counter("pageserver_wal_ingest_records_received", "WAL recor
 
 
 class _StreamEnded(NeonError):
-    """Nothing more is ingested from this connection."""
+    """The connection has ended, and no more WAL is ingested from it."""
 
 
 class WalConnection:

@@ -103,7 +103,7 @@ class WalReceiver:
 
     @property
     def last_received_msg_ts(self) -> int | None:
-        """When that was: microseconds since the Unix epoch."""
+        """Return when the last message with WAL arrived, in microseconds since the Unix epoch."""
         return self._last_connection.last_message_at_us or None if self._last_connection is not None else None
 
     @property
@@ -112,7 +112,7 @@ class WalReceiver:
 
     @property
     def status(self) -> str:
-        """One line for people."""
+        """Return a human-readable line about the connection and the candidates."""
         connection = self._connection
         if connection is not None:
             verb = "streaming" if connection.streaming else "connecting"
@@ -212,7 +212,7 @@ class WalReceiver:
         self._connection = self._connection_task = None
 
     async def _run(self, connection: WalConnection) -> None:
-        """One connection; how it ended decides when the safekeeper is tried again."""
+        """Run one connection. How it ends decides when the safekeeper is tried again."""
         number = connection.view.safekeeper_id
         try:
             await connection.run()
