@@ -20,7 +20,7 @@ TOKEN_VARIABLE = "SAFEKEEPER_AUTH_TOKEN"
 
 @dataclass(frozen=True)
 class AccessConfig:
-    """What the options say. A key path that is None: whoever reaches that port is trusted."""
+    """The authentication and TLS options. If a port's key path is None, every client that reaches the port is trusted."""
 
     listen_pg_tenant_only: tuple[str, int] | None = None
     listen_https: tuple[str, int] | None = None
@@ -39,7 +39,7 @@ class AccessConfig:
     enable_tls_wal_service_api: bool = False
 
     def peers(self) -> PeerAccess:
-        """How this safekeeper presents itself to others."""
+        """Return the token and TLS settings with which this safekeeper connects to its peers."""
         # all members of a cluster have the same options, so a peer's WAL port is like ours
         mode = SslMode.PREFER
         if self.enable_tls_wal_service_api:

@@ -34,9 +34,10 @@ SILENCE_WARNING_S = bm.QUIET_INTERVAL_S + 10
 
 
 def timeline_info(config: SafekeeperConfig, timeline: Timeline, *, with_address: bool = False) -> Any:
-    """What the broker is told about a timeline: a full snapshot.
+    """Return the full snapshot of a timeline's state that is published at the broker.
 
-    Without the address when only other safekeepers are meant: pageservers would connect, and evicted WAL come back for them.
+    The address is left out when only other safekeepers are meant, because pageservers would connect, and evicted WAL would be
+    downloaded for them.
     """
     for_all = with_address or timeline.active or timeline.tell_broker_once
     acceptor, mconf = timeline.acceptor, timeline.acceptor.state.mconf
@@ -74,7 +75,7 @@ def has_work(timeline: Timeline) -> bool:
 
 @dataclass(slots=True)
 class _Told:
-    """What a broker has of one timeline."""
+    """The last announcement of one timeline that a broker was sent."""
 
     content: bytes
     changed_at: float
@@ -113,7 +114,7 @@ class Announcements:
         self._due: list[WeakKeyDictionary[Timeline, bool]] = []
 
     def add_broker(self) -> WeakKeyDictionary[Timeline, bool]:
-        """What is due at one more broker, each timeline with whether the address is to be sent."""
+        """Register another broker, and return its map of due timelines, each with whether the address is to be sent."""
         self._due.append(WeakKeyDictionary())  # a broker that stays away must not keep deleted timelines in memory
         return self._due[-1]
 

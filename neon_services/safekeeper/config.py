@@ -9,7 +9,10 @@ from neon_services.safekeeper.access import AccessConfig
 
 @dataclass(frozen=True)
 class OffloadConfig:
-    """How WAL goes to object storage. Durations are in seconds, lags in bytes of WAL; a lag of 0 is no limit."""
+    """The settings for offloading WAL to object storage.
+
+    Durations are in seconds, lags in bytes of WAL; a lag of 0 is no limit.
+    """
 
     #: Full and partial segments are sent.
     wal_backup: bool = True

@@ -51,19 +51,19 @@ class DiskSpace:
 
 
 def floor_bytes(segment_sizes: Iterable[int], *, refusing: bool) -> int:
-    """How much must stay free with timelines of these segment sizes, or be free again."""
+    """Return how many bytes must stay free with timelines of these segment sizes, or be free again before a refusal ends."""
     return (FLOOR_SEGMENTS + refusing) * max(segment_sizes, default=WAL_SEGMENT_SIZE)
 
 
 def refusal_below_floor(space: DiskSpace, floor: int) -> str | None:
-    """Why the disk accepts no WAL; None when it does."""
+    """Return why WAL is refused if less than ``floor`` bytes are free, else None."""
     if space.available >= floor:
         return None
     return f"the disk is nearly full: {space.available} bytes are free, at least {floor} must stay free to accept WAL"
 
 
 def refusal_above_ratio(space: DiskSpace, max_ratio: float) -> str | None:
-    """Why no WAL is accepted when more than this part of the disk is used, or None; a ratio of 0 is no limit."""
+    """Return why WAL is refused if more than ``max_ratio`` of the disk is used, else None. A ratio of 0 is no limit."""
     if not max_ratio or space.used <= max_ratio * space.capacity:
         return None
     return (
@@ -72,14 +72,14 @@ def refusal_above_ratio(space: DiskSpace, max_ratio: float) -> str | None:
 
 
 def refusal_of_timeline(usage_bytes: int, max_bytes: int) -> str | None:
-    """Why a timeline that takes so much of the disk accepts no WAL, or None; a maximum of 0 is no limit."""
+    """Return why WAL is refused if a timeline uses more than ``max_bytes``, else None. A maximum of 0 is no limit."""
     if not max_bytes or usage_bytes <= max_bytes:
         return None
     return f"WAL storage utilization exceeds configured limit of {max_bytes} bytes: current disk usage: {usage_bytes} bytes"
 
 
 def _with_failpoint(space: DiskSpace) -> DiskSpace:
-    """With the failpoint sk-global-disk-usage set to return(N), N bytes are used; without a number none."""
+    """Apply the failpoint sk-global-disk-usage: with return(N), report N bytes as used, and without a number report none."""
     hit = _GLOBAL_USAGE.hit()
     if hit is None:
         return space
@@ -109,7 +109,7 @@ class DiskGuard:
         timelines.on_segment = self.check
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Check the free disk space periodically, until cancelled."""
         while True:
             self.check()
             await asyncio.sleep(min(FLOOR_CHECK_INTERVAL_S, self._ratio_interval_s))

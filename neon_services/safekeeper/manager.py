@@ -113,7 +113,7 @@ class Manager:
             self._changed.update(self._offload.choose_surplus(timelines))
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Maintain all timelines until cancelled."""
         next_sweep = 0.0
         while True:
             if time.monotonic() >= next_sweep:
@@ -138,7 +138,7 @@ class Manager:
                 pass
 
     def tend(self, timeline: Timeline) -> None:
-        """One look at one timeline."""
+        """Do one round of background maintenance for a timeline."""
         metrics.MANAGER_ITERATIONS.inc()
         if self._timelines.drop_lost(timeline):
             return

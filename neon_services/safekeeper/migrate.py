@@ -79,7 +79,10 @@ class MigrationDriver:
         self._steps = 0
 
     async def run(self, steps: Generator[Effect, Any, Row]) -> Row:
-        """To the end; the final row. Raises MigrationConflict, Stalled, ConfigError or OSError."""
+        """Perform the migration's steps to the end, and return the final row.
+
+        Raises MigrationConflict, Stalled, ConfigError or OSError.
+        """
         outcome: Any = None
         while True:
             try:
@@ -104,7 +107,10 @@ class MigrationDriver:
         return [member.node_id for member in mconf.members if not await self._ensure_copy(member, mconf)]
 
     async def _ensure_copy(self, member: SafekeeperId, mconf: MembershipConfiguration) -> bool:
-        """Each new generation makes the compute hold an election, which aborts a copy. So an aborted copy is retried."""
+        """Make a member pull the timeline from the others, and return whether that succeeded.
+
+        An aborted copy is retried, because each new generation makes the compute hold an election, which aborts a copy.
+        """
         others = tuple(other for other in mconf.members if other != member)
         if not others:
             return True
@@ -173,7 +179,7 @@ class MigrationDriver:
 
 
 def describe(effect: Effect) -> str:
-    """One line about a step."""
+    """Describe a migration step in one line."""
     if isinstance(effect, CompareAndSet):
         mconf = effect.row.mconf
         joint = "" if mconf.new_members is None else f" changing to {[m.node_id for m in mconf.new_members]}"

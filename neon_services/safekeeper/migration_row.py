@@ -50,7 +50,7 @@ class _Document(Struct):
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where a safekeeper is reached by proposers, and by HTTP."""
+    """A safekeeper's addresses for proposers and for HTTP."""
 
     member: SafekeeperId
     http_url: str

@@ -33,7 +33,7 @@ class PeerError(NeonError):
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """What matters of a TimelineStatus: the membership, the promise, and how good the log is."""
+    """The relevant fields of a peer's TimelineStatus: its membership, its promised term and the position of its log."""
 
     mconf: MembershipConfiguration
     term: int
@@ -66,7 +66,7 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class PeerAccess:
-    """How this process presents itself to safekeepers, and whom it trusts to be one."""
+    """The token and TLS settings with which this process authenticates to safekeepers and verifies them."""
 
     token: TokenSource = field(default_factory=TokenSource)
     #: Authorities that sign the certificates of safekeepers; None: the system's.
@@ -100,7 +100,7 @@ class PeerAccess:
 
 
 class PeerClient:
-    """One safekeeper. ``url`` is ``http://HOST:PORT`` or ``https://HOST:PORT``; raises ConfigError when it is not.
+    """The HTTP client of one safekeeper. Raises ConfigError unless ``url`` is ``http://HOST:PORT`` or ``https://HOST:PORT``.
 
     The token goes to exactly that address: redirections are not followed, and the session knows nothing of it.
     """
@@ -118,7 +118,7 @@ class PeerClient:
         return aiohttp.ClientSession(timeout=timeout, connector=connector, trust_env=False, auto_decompress=False)
 
     async def request(self, method: str, path: str, body: Any = None, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
-        """One request; its JSON answer. Raises PeerError."""
+        """Send a request, and return the JSON of its response. Raises PeerError."""
         try:
             async with (
                 asyncio.timeout(timeout_s),

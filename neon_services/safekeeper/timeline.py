@@ -100,7 +100,7 @@ class Timeline(TimelineStorage):
         return timeline
 
     def _find_removed_segment(self) -> int:
-        """What was removed by earlier processes: everything below the lowest segment that is here."""
+        """Return the last segment that earlier processes removed, which is the one below the lowest local segment."""
         first = min(self.store.segments.existing(), default=self.store.flush_lsn // self.segment_size)
         return max(0, first - 1)
 
@@ -160,7 +160,7 @@ class Timeline(TimelineStorage):
 
     @property
     def computes(self) -> int:
-        """How many proposers are connected."""
+        """Return how many proposers are connected."""
         return len(self.receivers)
 
     @property
@@ -215,7 +215,7 @@ class Timeline(TimelineStorage):
 
     @contextlib.contextmanager
     def hold_removal(self) -> Iterator[None]:
-        """No WAL is removed meanwhile, because somebody copies the files."""
+        """Prevent the removal of WAL inside the context, while the files are being copied."""
         self._removal_holds += 1
         try:
             yield
@@ -324,7 +324,7 @@ class Timeline(TimelineStorage):
         self.acceptor.standby_feedback = aggregate_standby_feedback(list(self.senders.values()))
 
     def record_peer(self, peer: Peer) -> None:
-        """What the broker says about a member, ourselves included."""
+        """Record what the broker says about a member, which may be this safekeeper itself."""
         self.peers[peer.sk_id], self.may_lag = peer, True
         self.wal_needed_lsn = max(self.wal_needed_lsn, peer.wal_needed_lsn)
         ours, size = self.acceptor, self.segment_size

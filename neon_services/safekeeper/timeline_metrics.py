@@ -59,7 +59,6 @@ class TimelineCollector(Collector):
         self._timelines = timelines
 
     def collect(self) -> Iterable[Metric]:
-        """All metrics of this moment."""
         started = time.perf_counter()
         everything = self._timelines.all()
         active = [timeline for timeline in everything if timeline.active]

@@ -136,7 +136,7 @@ class Timelines:
         return self._timelines.get(ttid)
 
     def all(self) -> list[Timeline]:
-        """All usable timelines."""
+        """Return all usable timelines."""
         return list(self._timelines.values())
 
     # -- creating
@@ -163,7 +163,9 @@ class Timelines:
     async def look_for_history(
         self, ttid: TenantTimelineId, start_lsn: Lsn, segment_size: int, age_s: float = math.inf
     ) -> None:
-        """To be awaited just before create(), which then refuses what has had WAL. Raises RemoteStorageError.
+        """Look for earlier WAL of the timeline in the bucket.
+
+        Await this just before create(), which then refuses a timeline that has had WAL. Raises RemoteStorageError.
 
         ``age_s`` is the time since the timeline's ID was drawn. In a few seconds, this node cannot have had and lost its WAL.
         """
@@ -240,7 +242,7 @@ class Timelines:
         return self.publish(timeline.ttid, staged, timeline.acceptor.state.mconf.generation)
 
     def directory_of(self, ttid: TenantTimelineId) -> Path:
-        """Where the timeline's files are."""
+        """Return the directory of a timeline's files."""
         return self._datadir / str(ttid.tenant_id) / str(ttid.timeline_id)
 
     def _check_tombstones(self, ttid: TenantTimelineId, generation: int) -> None:

@@ -304,7 +304,7 @@ class HttpApi:
 
     @route(query=_RANGE, returns=str, media_type="application/octet-stream", errors=[404, 410])
     async def wal(self, request: web.Request) -> web.StreamResponse:
-        """Up to 16 MiB of committed WAL, from this disk or from object storage."""
+        """Return up to 16 MiB of committed WAL, from this disk or from object storage."""
         timeline = self._timelines.get(ttid_of(request))
         from_lsn, until_lsn = _range_of(request, "commit_lsn", timeline.acceptor.commit_lsn)
         if from_lsn < (start_lsn := timeline.acceptor.state.timeline_start_lsn):
@@ -366,7 +366,7 @@ async def _read_wal(timeline: Timeline, position: int, until_lsn: Lsn, take: Cal
 
 
 class _DumpQuery:
-    """What a debug dump is to contain."""
+    """The query parameters that select the contents of a debug dump."""
 
     def __init__(self, query: Any) -> None:
         everything = flag_parameter(query, "dump_all")

@@ -42,7 +42,7 @@ def timeline_status(timeline: Timeline, heartbeat_timeout_s: float) -> TimelineS
 
 
 def memory_dump(timeline: Timeline) -> dict[str, Any]:
-    """What is in memory only."""
+    """Return the part of a timeline's debug dump that describes its in-memory state."""
     acceptor, store = timeline.acceptor, timeline.store
     return {
         "is_cancelled": timeline.cancelled,
@@ -101,14 +101,14 @@ def disk_content(directory: Path) -> dict[str, Any] | None:
 
 
 def _zero_edges(path: Path) -> tuple[int, int]:
-    """How many zero bytes the file begins with, and how many follow behind the last other byte."""
+    """Return the numbers of leading and trailing zero bytes of a file. A file of only zeros has no trailing ones."""
     data = path.read_bytes()
     content = data.rstrip(b"\0")
     return (len(data) - len(data.lstrip(b"\0")), len(data) - len(content)) if content else (len(data), 0)
 
 
 def config_dump(config: SafekeeperConfig) -> dict[str, Any]:
-    """What may be known about how this process was started: no paths of keys, no storage's address, no tokens."""
+    """Return the process's options that are safe to show: no key paths, no storage address and no tokens."""
     return {
         "id": config.node_id,
         "workdir": str(config.datadir),
@@ -130,7 +130,7 @@ def now_text() -> str:
 
 
 def wal_last_modified(directory: Path) -> str | None:
-    """When WAL was last written; None when there is none. Raises OSError."""
+    """Return when WAL was last written, or None if there is no WAL. Raises OSError."""
     times = []
     with contextlib.suppress(FileNotFoundError):
         for path in directory.iterdir():

@@ -81,7 +81,7 @@ class RecoveryPlan:
     end_lsn: Lsn
 
     def opening(self, acceptor: Acceptor) -> tuple[ProposerMessage, ...]:
-        """How that leader would begin to stream to this node."""
+        """Return the messages with which the donor's leader would begin to stream to this node."""
         state = acceptor.state
         return (
             ProposerGreeting(acceptor.ttid, NO_MEMBERSHIP, state.pg_version, 0, state.wal_seg_size),
@@ -89,13 +89,13 @@ class RecoveryPlan:
         )
 
     def append(self, begin: Lsn, data: bytes) -> AppendRequest:
-        """How it would go on. Nothing is committed by it."""
+        """Return the append request with which that leader would send this WAL. The request commits nothing."""
         end = Lsn(begin + len(data))
         return AppendRequest(self.generation, self.term, begin, end, INVALID_LSN, INVALID_LSN, data)
 
 
 def plan(acceptor: Acceptor, donor: PeerStatus) -> RecoveryPlan | None:
-    """What to take from a donor in this state; None when nothing may be taken. Raises CorruptionError."""
+    """Plan which WAL to fetch from a donor in this state, or return None if none may be fetched. Raises CorruptionError."""
     mine = (acceptor.last_log_term, acceptor.flush_lsn)
     if donor.mconf.generation != acceptor.state.mconf.generation or donor.rank[:2] <= mine:
         return None
@@ -123,7 +123,7 @@ class PeerRecovery:
         self._passed_over: dict[tuple[Timeline, int], tuple[float, int]] = {}
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Start recoveries for lagging timelines until cancelled."""
         try:
             while True:
                 await self._look()

@@ -86,7 +86,7 @@ def choose_donor(request: PullRequest, statuses: dict[str, PeerStatus], node_id:
 
 @dataclass(slots=True)
 class _Turn:
-    """Who pulls a timeline now, and how many pull or wait."""
+    """The lock for pulling one timeline, and the number of requests that pull it or wait."""
 
     lock: asyncio.Lock
     interested: int = 0

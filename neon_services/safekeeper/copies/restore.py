@@ -56,7 +56,7 @@ class NothingToRestore(NeonError):
 
 
 class RestoreRefused(NeonError):
-    """What object storage has does not continue what the pageserver has, or the timeline here is being written."""
+    """The WAL in object storage does not continue the pageserver's, or the local timeline is being written."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,7 +216,7 @@ async def _any_page_header(remote: RemoteWal, names: list[str]) -> framing.PageH
 
 
 def _own_page_header(timeline: Timeline) -> framing.PageHeader:
-    """The same from a timeline that is here."""
+    """Return the long page header that a local timeline's WAL segments begin with."""
     state = timeline.acceptor.state
     page = framing.build_page_header(
         0, pg_major=state.pg_version // 10000, system_identifier=state.system_id, segment_size=timeline.segment_size
@@ -339,7 +339,9 @@ class _Chain:
 
 
 def first_wal(content: bytes, begin: int) -> Lsn:
-    """Where the WAL begins in a segment: at its begin, or behind zeros with page headers in front of it."""
+    """Return the LSN at which WAL begins in a segment: the segment's start, or the position after leading zeros and page
+    headers.
+    """
     header = framing.parse_page_header(content)
     if header.remaining_len or header.info & framing.XLP_FIRST_IS_OVERWRITE_CONTRECORD:
         return Lsn(begin)

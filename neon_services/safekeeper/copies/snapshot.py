@@ -38,7 +38,7 @@ class SnapshotAborted(NeonError):
 
 
 class Snapshot:
-    """What is going to be copied: a control file, and the log up to ``end_lsn``. Make and read it while removal is held."""
+    """A control file and the log up to ``end_lsn``, to be copied to a peer. Create and read it while WAL removal is held."""
 
     def __init__(self, timeline: Timeline, control: ControlFile, begin_lsn: int, end_lsn: Lsn) -> None:
         """Take the log from the segment with ``begin_lsn`` on. Raises SnapshotRefused when it is too long or not here."""

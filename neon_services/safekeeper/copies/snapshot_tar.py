@@ -38,7 +38,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class MemberEnd:
-    """All bytes of the member have been given out."""
+    """Marks the end of a tar member's bytes."""
 
 
 class TarReader:
@@ -57,7 +57,10 @@ class TarReader:
         return not (self._in_member or self._padding or self._header)
 
     def feed(self, data: bytes) -> Iterator[Member | bytes | MemberEnd]:
-        """What this piece brings. Raises CorruptionError when it is no plain tar stream."""
+        """Parse the next piece of the stream, and yield its headers, data and member ends.
+
+        Raises CorruptionError if it is not a plain tar stream.
+        """
         position = 0
         while position < len(data):
             if self.complete:

@@ -45,7 +45,7 @@ _REMAINING_LENGTH, _REMAINING_LENGTH_OFFSET = struct.Struct("<I"), 16  # xlp_rem
 
 @dataclass(frozen=True, slots=True)
 class Unpacked:
-    """What the directory holds now."""
+    """A summary of the unpacked snapshot in the directory."""
 
     control: ControlFile
     flush_lsn: Lsn
@@ -133,7 +133,7 @@ class SnapshotUnpacker:
         self._end_file()
 
     def _check_offloaded(self, control: ControlFile) -> None:
-        """What is without its WAL must say where the WAL is, for this node."""
+        """Check that a snapshot without its WAL says where this node finds that WAL in object storage."""
         end = control.offloaded_flush_lsn
         if end is None:
             return
@@ -231,7 +231,7 @@ class SnapshotUnpacker:
 
 
 def check_recovery(directory: Path, segment_size: int, commit_lsn: Lsn, flush_lsn: Lsn) -> None:
-    """What a boot will find must be what was copied. Raises CorruptionError, OSError."""
+    """Check that recovery at startup finds the same end of WAL that was copied. Raises CorruptionError, OSError."""
     store = WalStore(directory, segment_size, sync=False)
     store.recover(commit_lsn)
     store.close()
@@ -298,7 +298,7 @@ class _WalCheck:
 
 
 def continuation_end(page: int, remaining: int, segment_size: int) -> Lsn:
-    """Where a record ends that continues on this page with so many bytes; the page's start when there are none."""
+    """Return the end LSN of a record that continues on this page with ``remaining`` bytes, or the page's start if none remain."""
     end = page
     while remaining:
         header = page_header_size(page, segment_size)

@@ -117,7 +117,7 @@ class StartupRecovery:
         return None
 
     async def run(self) -> None:
-        """Until everything is here."""
+        """Copy the assigned timelines, and retry until all of them are here."""
         awaited = await self._ask()
         self._awaited = {assigned.ttid: assigned for assigned in awaited if self._timelines.find(assigned.ttid) is None}
         log.info("%d timelines are assigned to this safekeeper, %d of them are missing", len(awaited), len(self._awaited))

@@ -32,7 +32,7 @@ _MAX_SLEEP_MS = 3_600_000
 
 
 class FailpointPanic(Exception):
-    """What ``panic`` raises: no NeonError, so that no handler of expected errors catches it."""
+    """The exception that the action ``panic`` raises. It is not a NeonError, so that no handler of expected errors catches it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ def _parse_actions(text: str) -> list[_Action]:
 
 @dataclass(eq=False, slots=True)
 class Failpoint:
-    """One place. Code hits it with ``hit()``, or with ``reach()`` where it may wait without holding anybody up."""
+    """A named place for fault injection. Code calls ``hit()``, or ``reach()`` where it may wait without blocking other work."""
 
     name: str
     can_wait: bool

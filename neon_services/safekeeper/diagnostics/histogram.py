@@ -14,7 +14,10 @@ from prometheus_client.utils import floatToGoString
 
 
 class HotHistogram(Collector):
-    """The same exposition as ``prometheus_client.Histogram`` without labels. ``buckets``: upper bounds, ascending."""
+    """A histogram with the exposition of ``prometheus_client.Histogram`` without labels.
+
+    ``buckets`` are ascending upper bounds.
+    """
 
     def __init__(
         self, name: str, documentation: str, buckets: Sequence[float], registry: CollectorRegistry = prometheus_client.REGISTRY

@@ -92,7 +92,7 @@ class ProfileBuilder:
         return number
 
     def add(self, stack: Iterable[Frame], values: Sequence[int], thread: str | None = None) -> None:
-        """One sample; the innermost frame comes first."""
+        """Add one sample. The innermost frame comes first in ``stack``."""
         assert len(values) == self._kinds
         sample = self._profile.sample.add(location_id=[self._location(frame) for frame in stack], value=values)
         if thread is not None:

@@ -63,7 +63,7 @@ def _frames(stack: _Stack) -> list[Frame]:
 
 
 class CpuProfiler:
-    """One profile; only one at a time runs in a process, on the main thread's event loop."""
+    """Records one CPU profile. Only one profiler at a time runs in a process, on the main thread's event loop."""
 
     _running: "CpuProfiler | None" = None
 
@@ -154,7 +154,7 @@ class CpuProfiler:
 
 
 def heap_profile() -> bytes:
-    """What Python's allocator has handed out and not got back, by where it was asked for. Raises HeapProfilingOff.
+    """Return a profile of Python's live allocations, by allocation site. Raises HeapProfilingOff.
 
     Taking the snapshot holds the interpreter, some tenths of a second per million blocks. C libraries' memory is not in it.
     """

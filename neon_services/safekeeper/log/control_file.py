@@ -158,7 +158,7 @@ class ControlFile:
     # -- for people
 
     def to_json(self) -> dict[str, Any]:
-        """The same fields as JSON values, with Neon's names."""
+        """Return the control file's fields as JSON values, with Neon's names."""
         state = self.acceptor
         created = datetime.fromtimestamp(self.creation_ts_ns / 1e9, tz=UTC)
         return {

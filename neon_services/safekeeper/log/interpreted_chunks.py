@@ -99,7 +99,7 @@ class ChunkSource:
 
 
 def _forget_failure(task: asyncio.Task[Any]) -> None:
-    """Whoever waits for the task gets its failure; when all of them have gone, nobody wants it."""
+    """Mark a task's exception as retrieved. Each waiting reader gets the exception, and it does not matter once all have gone."""
     if not task.cancelled():
         task.exception()
 
@@ -134,7 +134,10 @@ class SharedChunks:
         return self._making.get(position)
 
     def make(self, source: ChunkSource, position: Lsn, end: Lsn) -> "asyncio.Task[Chunk | None]":
-        """Have the chunk made; the work goes on when the reader that began it is gone, as others may wait for it."""
+        """Start a task that makes the chunk.
+
+        The task survives the reader that started it, because other readers may wait for it.
+        """
         task = asyncio.create_task(self._make(source, position, end))
         task.add_done_callback(_forget_failure)
         self._making[position] = task, end
@@ -159,7 +162,7 @@ class SharedChunks:
 
 
 class InterpretedReaders:
-    """All readers of interpreted WAL of one timeline."""
+    """The readers of one timeline's interpreted WAL."""
 
     def __init__(self, open_reader: Callable[[], WalReader]) -> None:
         self._open_reader = open_reader
@@ -167,7 +170,7 @@ class InterpretedReaders:
         self.count = 0  #: sources that exist: how many do work of their own
 
     def open(self, pg_major: int, segment_size: int, *, fanout: bool, max_delta: int | None) -> "ChunkFeed":
-        """One reader's chunks. Close it at the end."""
+        """Return a feed of chunks for one reader. The caller must close it."""
         if fanout:
             self._shared = self._shared or SharedChunks()
             self._shared.users += 1
@@ -180,7 +183,7 @@ class InterpretedReaders:
         return source
 
     def close_source(self, source: ChunkSource) -> None:
-        """It is not needed any more."""
+        """Close a source that is no longer needed."""
         self.count -= 1
         source.close()
 

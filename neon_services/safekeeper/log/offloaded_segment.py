@@ -27,7 +27,9 @@ def uploaded_partial(control: ControlFile, end: Lsn) -> PartialSegment | None:
 
 
 async def bring_back(directory: Path, control: ControlFile, segment_size: int, remote: RemoteWal | None, *, sync: bool) -> bool:
-    """Have the last segment's file on the disk again; whether it took a peer's objects, because its own is missing or corrupt.
+    """Restore the last segment's file on the disk.
+
+    Return whether a peer's objects were used, because this node's own is missing or corrupt.
 
     Raises CorruptionError, RemoteStorageError, OSError.
     """

@@ -33,7 +33,7 @@ class WalNotHere(NeonError):
 
 
 def timeline_prefix(ttid: TenantTimelineId) -> str:
-    """What the keys of all objects of a timeline begin with."""
+    """Return the key prefix of all objects of a timeline."""
     return f"{ttid.tenant_id}/{ttid.timeline_id}/"
 
 
@@ -60,7 +60,10 @@ class PartialObject:
 
 
 def piece_start(name: str) -> Lsn | None:
-    """Where a piece begins; None for an object that begins with a segment's first byte, and for other names."""
+    """Return the LSN at which a piece begins.
+
+    Return None for an object that begins with a segment's first byte, and for other names.
+    """
     found = _PARTIAL.fullmatch(name)
     return Lsn(int(found[5], 16)) if found and found[5] else None
 
@@ -79,7 +82,7 @@ def whole_names(objects: Iterable[StoredObject], segment_size: int) -> set[str]:
 
 @dataclass(frozen=True, slots=True)
 class Offloaded:
-    """Which WAL of a timeline object storage has: the numbers of full segments, and partial ones, best first."""
+    """A timeline's WAL in object storage: the numbers of the full segments, and the partial segments, best first."""
 
     segment_size: int
     segments: frozenset[int] = frozenset()
@@ -89,7 +92,7 @@ class Offloaded:
 
     @classmethod
     def of(cls, names: Iterable[str], segment_size: int) -> "Offloaded":
-        """From the objects' names; others are ignored."""
+        """Build the listing from object names, ignoring names that are not those of WAL."""
         segments, partials, loose = set(), [], []
         usable: dict[tuple[str, str, Lsn], PartialObject] = {}  # by segment, safekeeper and commit_lsn
         for name in sorted(names, key=lambda name: piece_start(name) or 0):
@@ -109,12 +112,12 @@ class Offloaded:
 
     @property
     def full_end(self) -> Lsn:
-        """Where the last full segment ends."""
+        """Return the LSN at which the last full segment ends."""
         return Lsn((max(self.segments, default=-1) + 1) * self.segment_size)
 
     @property
     def end_lsn(self) -> Lsn:
-        """Where the WAL ends; 0 when there is none."""
+        """Return the LSN at which the offloaded WAL ends, or 0 if there is none."""
         return max([self.full_end, *(part.flush_lsn for part in self.partials)])
 
 
@@ -130,11 +133,11 @@ class RemoteWal:
         return self._prefix + name
 
     async def names(self) -> list[str]:
-        """All objects. Raises RemoteStorageError."""
+        """Return the names of all objects of the timeline. Raises RemoteStorageError."""
         return [key.removeprefix(self._prefix) for key in await self.storage.list_keys(self._prefix)]
 
     async def names_after(self, name: str) -> list[str]:
-        """Raises RemoteStorageError."""
+        """Return the names of the timeline's objects that sort after ``name``. Raises RemoteStorageError."""
         return [key.removeprefix(self._prefix) for key in await self.storage.list_keys_after(self._prefix, self.key(name))]
 
     async def has_whole(self, name: str, segment_size: int) -> bool:

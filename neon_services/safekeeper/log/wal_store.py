@@ -52,7 +52,7 @@ _INITIALIZE_FIRST, _INITIALIZE, _TRUNCATE = (
 
 
 class PlainWrites(NamedTuple):
-    """Where C code may append: up to ``end``, each append needs one durable write and nothing else."""
+    """The place where C code may append. Up to ``end``, each append needs one durable write and nothing else."""
 
     scanner: int  # address of its C structure
     descriptor: int
@@ -230,9 +230,10 @@ class WalStore:
         self.revoke_lane()
 
     def plain_writes(self) -> PlainWrites | None:
-        """What C code needs to append to the log; None while an append takes more than one durable write.
+        """Return what C code needs to append to the log, or None while an append takes more than one durable write.
 
-        Whoever gets it sets ``revoke_lane``, and reports by appended() or append_failed() before it calls anything else here.
+        The caller sets ``revoke_lane``, and reports by appended() or append_failed() before it calls any other method of the
+        store.
         """
         scanner, descriptor = self._scanner, self._descriptor
         if self._plain_end <= self._write_lsn or scanner is None or descriptor is None:
@@ -274,7 +275,9 @@ class WalStore:
         return self._flush_lsn
 
     def _end_of_plain_writes(self) -> Lsn:
-        """Up to where the open segment only needs to be written: not its last byte, and not where the next one is prepared."""
+        """Return the LSN up to which an append only needs a write: before the segment's last byte, and before the point at
+        which the next segment is prepared.
+        """
         size = self._segment_size
         length = size - 1 if self.segments.prepared else size // 4
         return Lsn(self._segment * size + length)
@@ -320,7 +323,10 @@ class WalStore:
         self._account(count, time.perf_counter() - started, flushed=dsync)
 
     def _start_writeback(self, offset: int, length: int) -> None:
-        """Only a hint: where the system does not offer it, the disk gets a batch when it is whole."""
+        """Ask the kernel to start writing a range to the disk.
+
+        Where the system does not offer this hint, the disk gets a batch when it is complete.
+        """
         assert self._descriptor is not None
         if not try_writeback(self.disk, self._descriptor, offset, length):
             self.early_bytes = sys.maxsize
@@ -336,7 +342,7 @@ class WalStore:
             write_all(self.disk, self._descriptor, views, offset, flags)  # once more, from the beginning
 
     def _write_durably(self, views: list[memoryview | bytes], offset: int, length: int) -> bool:
-        """One write that is also the sync; False on a file system that cannot do that."""
+        """Write and sync in one system call. Return False if the file system cannot do that."""
         if self._can_dsync:
             try:
                 self._write_part(views, offset, length, linux.RWF_DSYNC)

@@ -29,7 +29,7 @@ IDLE_AFTER_S = 20.0
 
 @dataclass(frozen=True, slots=True)
 class EvictionView:
-    """All that the decision rests on."""
+    """All inputs of the decision to evict a timeline."""
 
     evicted: bool
     broker_active: bool

@@ -64,7 +64,7 @@ def uploaded(segments: Segments) -> PartialSegment | None:
 
 
 def own_uploaded_lsn(timeline: Timeline) -> Lsn:
-    """Up to where full segments and this safekeeper's pieces have the committed WAL without a gap."""
+    """Return the LSN up to which full segments and this safekeeper's pieces hold the committed WAL without a gap."""
     acceptor, last, size = timeline.acceptor, uploaded(timeline.control.partial_backup), timeline.segment_size
     reached = max(acceptor.backup_lsn, acceptor.state.timeline_start_lsn)
     if last is not None and reached // size == last.flush_lsn // size:
@@ -74,7 +74,7 @@ def own_uploaded_lsn(timeline: Timeline) -> Lsn:
 
 
 def uploaded_lsn(timeline: Timeline) -> Lsn:
-    """The same with the pieces of the other members."""
+    """Return the highest LSN up to which this safekeeper or a peer has uploaded the committed WAL without a gap."""
     return max([own_uploaded_lsn(timeline), *(peer.uploaded_lsn for peer in timeline.peers.values())])
 
 
@@ -119,18 +119,23 @@ def is_uploaded(segments: Segments, wanted: PartialSegment) -> bool:
 
 
 def begin(segments: Segments, wanted: PartialSegment) -> Segments:
-    """Before the object is put. An older entry of the same name is this one: what is to be put must not be deleted."""
+    """Return the list with an in-progress entry for an object that is about to be uploaded.
+
+    It replaces an older entry of the same name, so that the new object is not deleted.
+    """
     assert not is_uploaded(segments, wanted)
     return (*(part for part in segments if part.name != wanted.name), replace(wanted, status=IN_PROGRESS))
 
 
 def finish(segments: Segments, name: str, kept: Segments = ()) -> Segments:
-    """When the object is put: it ends the chain that ``kept`` begins, and everything else is garbage."""
+    """Return the list after an object's upload: the object ends the chain that ``kept`` begins, and all other entries are
+    garbage.
+    """
     return tuple(replace(part, status=UPLOADED if part.name == name or part in kept else DELETING) for part in segments)
 
 
 def condemn(segments: Segments, *, uploaded_too: bool = False) -> Segments:
-    """What is not known to be whole, or everything, becomes garbage."""
+    """Return the list with unfinished uploads marked as garbage, or with ``uploaded_too`` all entries."""
     return tuple(part if part.status == UPLOADED and not uploaded_too else replace(part, status=DELETING) for part in segments)
 
 
@@ -140,12 +145,12 @@ def garbage(segments: Segments) -> list[str]:
 
 
 def forget(segments: Segments, names: list[str]) -> Segments:
-    """When they are deleted."""
+    """Return the list without the garbage entries whose objects have been deleted."""
     return tuple(part for part in segments if part.status != DELETING or part.name not in names)
 
 
 async def send_partial(timeline: Timeline, *, whole: bool = False, verify: bool = True) -> None:
-    """Have the log's end in the bucket; with ``whole`` as one object. Raises NeonError, OSError. See Timeline.unbroken().
+    """Upload the end of the log, with ``whole`` as a single object. Raises NeonError, OSError. See Timeline.unbroken().
 
     ``verify`` checks the earlier pieces first. Frequent uploads leave that to presence.py: it costs as much as an upload.
     """
@@ -205,7 +210,10 @@ async def _upload(timeline: Timeline, wanted: PartialSegment, kept: Segments) ->
 
 
 async def read_partial(timeline: Timeline, part: PartialSegment, offset: int = 0) -> bytes | None:
-    """Its bytes on the disk; None if a new leader has changed the log meanwhile. Raises CorruptionError, OSError."""
+    """Return a partial segment's bytes from the disk, or None if a new leader has changed the log meanwhile.
+
+    Raises CorruptionError, OSError.
+    """
     size, start, end = timeline.segment_size, timeline.acceptor.state.timeline_start_lsn, part.flush_lsn
     try:
         content = await asyncio.to_thread(read_segment, timeline.directory, end // size, size, start, end, offset)

@@ -31,7 +31,7 @@ _SLOW_PAGE_S, _SLOW_PERIOD_S = 1.0, 86400.0
 
 
 async def keep_present(storage: RemoteStorage, timelines: Callable[[], Iterable[Timeline]]) -> None:
-    """Until cancelled. Raises RemoteStorageError."""
+    """Check the WAL in the bucket periodically, until cancelled. Raises RemoteStorageError."""
     await asyncio.sleep(_FIRST_DELAY_S)
     slow_until: dict[str, float] = {}
     while True:
@@ -42,7 +42,9 @@ async def keep_present(storage: RemoteStorage, timelines: Callable[[], Iterable[
 async def check_presence(
     storage: RemoteStorage, timelines: Iterable[Timeline], slow_until: dict[str, float] | None = None
 ) -> None:
-    """One pass, with sixteen listings at most while nothing is missing. Raises RemoteStorageError.
+    """Check the timelines' WAL in the bucket once, with at most sixteen listings while nothing is missing.
+
+    Raises RemoteStorageError.
 
     ``slow_until`` carries from pass to pass which groups of timelines are not to be listed.
     """
@@ -89,7 +91,10 @@ async def _list_unless_slow(
 
 
 async def _probe(timeline: Timeline) -> set[str]:
-    """In place of a listing: checks what a recovery needs, and assumes that older segments are as last listed."""
+    """Return the names of the objects that count as present, without a listing.
+
+    Probe the objects that a recovery needs, and assume that older segments are as last listed.
+    """
     assert timeline.remote is not None
     size, state = timeline.segment_size, timeline.acceptor.state
     end = state.backup_lsn // size
@@ -115,7 +120,7 @@ def _missing_segments(timeline: Timeline, names: Collection[str]) -> list[int]:
 
 
 def _missing_pieces(timeline: Timeline, names: Collection[str]) -> list[str]:
-    """Of the last segment. A full segment has replaced those of an earlier one."""
+    """Return the missing pieces of the last segment. A full segment has replaced the pieces of each earlier one."""
     chain = [part for part in timeline.control.partial_backup if part.status == UPLOADED]
     if timeline.cancelled or not chain or chain[-1].flush_lsn < timeline.acceptor.backup_lsn:
         return []
@@ -150,7 +155,7 @@ async def _repair(timeline: Timeline, suspected: Collection[int]) -> list[str]:
 
 
 def _joined_within(timeline: Timeline, segment: int) -> bool:
-    """Whether this member lacks the beginning of the segment."""
+    """Return whether this member lacks the beginning of the segment."""
     state = timeline.acceptor.state
     return state.local_start_lsn > max(segment * timeline.segment_size, state.timeline_start_lsn)
 

@@ -40,7 +40,7 @@ STAND_IN_DELAY_S = 3.0
 
 @dataclass(slots=True)
 class _Work:
-    """What is under way for one timeline. Times are of the monotonic clock."""
+    """The offloading work in progress for one timeline. Times are from the monotonic clock."""
 
     min_resident_s: float
     backup: WalBackup | None = None
@@ -71,7 +71,7 @@ class Offload:
 
     @property
     def backs_up(self) -> bool:
-        """Whether this safekeeper sends WAL."""
+        """Return whether this safekeeper uploads WAL to object storage."""
         return self._config.wal_backup
 
     def required(self, timeline: Timeline) -> bool:
@@ -82,7 +82,7 @@ class Offload:
         )
 
     def tend(self, timeline: Timeline) -> None:
-        """One look at one timeline."""
+        """Start or stop a timeline's uploads and eviction as needed."""
         work = self._work.get(timeline)
         if work is None:
             work = self._work[timeline] = _Work(self._config.eviction_min_resident_s * self._random.uniform(1.0, 1.5))

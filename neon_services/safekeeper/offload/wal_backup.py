@@ -44,10 +44,11 @@ def elect_offloader(
     max_offloader_lag: int,
     max_reelect_lag: int = 0,
 ) -> int | None:
-    """Which member sends the timeline's segments; None when nobody can. Every member finds the same one by itself.
+    """Return the member that uploads the timeline's segments, or None if no member can.
 
-    It must have the WAL from backup_lsn on and be close to the newest known commit_lsn. When the backlog has grown to
-    ``max_reelect_lag`` bytes (0 = never), the one whose turn it is does not get ahead, and another takes over.
+    Every member computes the same result by itself. The offloader must have the WAL from backup_lsn on and be close to the
+    newest known commit_lsn. When the backlog has grown to ``max_reelect_lag`` bytes (0 = never), the usual offloader is making
+    no progress, and another member is chosen.
     """
     known = list(candidates)
     commit_lsn = max((c.commit_lsn for c in known), default=Lsn(0))
@@ -70,7 +71,7 @@ def backup_required(computes: int, commit_lsn: Lsn, backup_lsn: Lsn, segment_siz
 
 
 def backoff_s(failures: int) -> float:
-    """How long to wait after so many failures in a row."""
+    """Return how many seconds to wait after this many consecutive failures."""
     return backoff.delay_s(failures, FIRST_BACKOFF_S, MAX_BACKOFF_S)
 
 
@@ -125,7 +126,7 @@ class WalBackup:
         self.progress = asyncio.Event()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Upload full segments as they are committed, until cancelled."""
         acceptor, size = self._timeline.acceptor, self._timeline.segment_size
         window = UploadWindow(size, max(1, min(self._jobs, MAX_BYTES_IN_FLIGHT // size)))
         async with asyncio.TaskGroup() as tasks:

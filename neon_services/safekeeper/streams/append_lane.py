@@ -34,7 +34,7 @@ def _nothing() -> None:
 
 
 class AppendLane(Lane):
-    """One proposer's connection to one timeline. Raises ConfigError when there is no compiled library.
+    """The lane of one proposer's connection to one timeline. Raises ConfigError if there is no compiled library.
 
     ``refused``: whether no WAL is accepted at the moment. ``notify_s``: the maximum delay with which readers hear of an append.
     """
@@ -177,7 +177,9 @@ class AppendLane(Lane):
         self.on_notify()
 
     def raise_failure(self) -> None:
-        """If the C code has failed, tell the log, and raise what its own write() and flush() would have raised."""
+        """Report a failure of the C code to the WAL store, and raise what the store's own write() and flush() would have
+        raised.
+        """
         error, self.c.error = self.c.error, 0
         raised, self._raised = self._raised, None
         if error == _NOT_WAL:

@@ -57,7 +57,7 @@ class InterpretedSender(WalSender):
         self._state.max_delay_s = WAITING_DELAY_S
 
     def _on_progress(self) -> None:
-        """No WAL is kept back here: there is a pause after each small batch instead."""
+        """Do nothing. This sender holds no WAL back, and pauses after each small batch instead."""
 
     async def _stream_from(self, start: Lsn) -> None:
         state = self._timeline.acceptor.state

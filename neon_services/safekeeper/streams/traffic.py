@@ -20,7 +20,7 @@ _Origin = tuple[str, str]  # the client's availability zone and application_name
 
 
 class Traffic(Collector):
-    """Of one process. ``availability_zone`` is this safekeeper's."""
+    """Collects the traffic counters of this process. ``availability_zone`` is this safekeeper's zone."""
 
     def __init__(self) -> None:
         self.availability_zone: str | None = None

@@ -53,7 +53,7 @@ def parse_wal_push_options(sql: str) -> tuple[int, bool]:
 
 
 class WalServiceHandler:
-    """One connection to the WAL port."""
+    """Handles one connection to the WAL port."""
 
     def __init__(
         self,

@@ -41,7 +41,7 @@ _MESSAGES = metrics.PROPOSER_ACCEPTOR_MESSAGES.counts
 
 
 class Codec(NamedTuple):
-    """How a version of the protocol reads what proposers send and writes the answers."""
+    """The functions with which one protocol version parses proposers' messages and packs the responses."""
 
     parse: Callable[[memoryview], ProposerMessage]
     pack: Callable[[AcceptorMessage], bytes]
@@ -84,7 +84,7 @@ class WalReceiver:
         self._connection.copy_batch_end = self._on_batch_end
 
     def _fail(self, error: NeonError | OSError) -> None:
-        """Any error ends this connection, and nothing else."""
+        """End this connection after an error. No error affects anything but the connection."""
         _MESSAGES["error"] += 1
         log.warning("proposer %s of %s: %s", self._connection.peer, self._ttid, error)
         self._save_written()

@@ -47,7 +47,7 @@ _REPLICA_SLEEP = failpoints.declare("sk-send-wal-replica-sleep", can_wait=True) 
 
 
 def next_chunk_end(position: int, end: int, segment_size: int) -> int:
-    """Where the next XLogData ends: never behind a segment's end; before ``end`` only at a page boundary."""
+    """Return where the next XLogData message ends: never past a segment's end, and before ``end`` only at a page boundary."""
     segment_end = position - position % segment_size + segment_size
     chunk_end = min(position + MAX_XLOG_DATA_BYTES, end, segment_end)
     if chunk_end < end and chunk_end % XLOG_BLCKSZ:
@@ -143,7 +143,10 @@ class WalSender:
             await self._wait_for_change(self._position)
 
     async def _wait_for_change(self, position: Lsn) -> None:
-        """Until there may be more to send; after a second without that, end the stream if it may end, or send a keepalive."""
+        """Wait until there may be more WAL to send.
+
+        After a second without any, end the stream if it may end, or send a keepalive.
+        """
         self._waiting_since = self._loop.time()
         self._keepalive_due = False  # the timer may have fired while WAL was sent
         if self._keepalive_timer is None:
@@ -158,7 +161,10 @@ class WalSender:
             await self._drain()
 
     def _on_keepalive_timer(self) -> None:
-        """One timer serves many waits, because WAL comes often and making and cancelling a timer each time would cost."""
+        """Mark a keepalive as due, or rearm the timer.
+
+        One timer serves many waits, because WAL comes often and a timer for each wait would be expensive.
+        """
         waited_s = self._loop.time() - self._waiting_since
         if waited_s < KEEPALIVE_INTERVAL_S:
             self._keepalive_timer = self._loop.call_later(KEEPALIVE_INTERVAL_S - waited_s, self._on_keepalive_timer)
