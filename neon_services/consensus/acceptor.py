@@ -45,7 +45,7 @@ from neon_services.protocols.safekeeper_messages import (
 
 @dataclass(frozen=True, slots=True)
 class AcceptorState:
-    """What must survive a crash; the control file embeds it. LSNs are 0 as long as they are unknown.
+    """The acceptor's state that must survive a crash. The control file embeds it. LSNs are 0 as long as they are unknown.
 
     The volatile twins of commit_lsn, backup_lsn, peer_horizon_lsn and remote_consistent_lsn live in the Acceptor.
     """
@@ -167,7 +167,7 @@ def run(steps: Generator[Effect, Any, Result], perform: Callable[[Effect], Any])
 
 @dataclass(slots=True)
 class ProposerConnection:
-    """What the acceptor remembers about one proposer's connection."""
+    """The acceptor's state of one proposer's connection."""
 
     name: str = ""
     greeted: bool = False
@@ -181,7 +181,7 @@ class ProposerConnection:
 
 @dataclass(frozen=True, slots=True)
 class PeerInfo:
-    """What the broker says about another member's copy of the timeline."""
+    """The positions of another member's copy of the timeline, as the broker reports them."""
 
     last_log_term: int
     commit_lsn: Lsn
@@ -226,7 +226,7 @@ class Acceptor:
 
     @property
     def term_start_lsn(self) -> Lsn:
-        """Where the newest term in the history begins; 0 when there is none."""
+        """Return the LSN at which the newest term in the history begins, or 0 if there is none."""
         history = self.state.term_history
         return history[-1].lsn if history else INVALID_LSN
 
@@ -237,7 +237,7 @@ class Acceptor:
     # -- messages
 
     def handle(self, connection: ProposerConnection, message: ProposerMessage) -> Steps:
-        """Any message of a proposer. Raises ProtocolViolation or StaleGeneration, which end the connection."""
+        """Handle any message of a proposer. Raises ProtocolViolation or StaleGeneration, which end the connection."""
         if isinstance(message, AppendRequest):
             return self.append_request(connection, message)
         if isinstance(message, ProposerGreeting):
@@ -390,7 +390,7 @@ class Acceptor:
         return _NO_REPLIES
 
     def append_response(self) -> AppendResponse:
-        """Where this member stands; only for the leader that streams."""
+        """Return this member's term and positions as a response. Send it only to the leader that streams."""
         state = self.state
         return AppendResponse(state.mconf.generation, state.term, self.flush_lsn, state.commit_lsn, self.standby_feedback)
 

@@ -35,7 +35,7 @@ class MigrationConflict(NeonError):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What is stored about a timeline. ``pending_exclude``: former members that have not yet deleted their copy."""
+    """A timeline's stored membership. ``pending_exclude`` lists the former members that have not yet deleted their copy."""
 
     mconf: MembershipConfiguration
     pending_exclude: Members = ()
@@ -43,7 +43,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """Where a member stands that follows the configuration: the term it has promised, and how far its log goes."""
+    """The promised term and the log position of a member that follows the configuration."""
 
     term: int
     last_log_term: int
@@ -51,7 +51,10 @@ class Standing:
 
     @property
     def position(self) -> tuple[int, int]:
-        """By this members compare: the log with the newer leader is better, of the same leader the longer one."""
+        """Return the key by which members' logs are compared.
+
+        The log with the newer leader is better, and with the same leader the longer log.
+        """
         return self.last_log_term, self.flush_lsn
 
 
@@ -108,7 +111,10 @@ class Exclude:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Not enough members have answered, or the new ones lag: let time pass. ``text`` says for what. No result."""
+    """The effect of letting time pass, because too few members have answered or the new ones lag.
+
+    ``text`` gives the reason. It has no result.
+    """
 
     text: str
 

@@ -52,7 +52,10 @@ class Deposed(NeonError):
 
 @dataclass(frozen=True, slots=True)
 class ProposerConfig:
-    """Who proposes, and to whom. ``safekeepers`` counts the configured addresses; a *slot* is an index among them."""
+    """The proposer's timeline and safekeepers.
+
+    ``safekeepers`` counts the configured addresses; a *slot* is an index among them.
+    """
 
     ttid: TenantTimelineId
     safekeepers: int
@@ -67,7 +70,7 @@ class ProposerConfig:
 
 
 class Phase(enum.Enum):
-    """Of the proposer as a whole; it never goes back."""
+    """The phase of the proposer as a whole. It never goes back."""
 
     COLLECTING_TERMS = enum.auto()
     CAMPAIGN = enum.auto()
@@ -75,7 +78,7 @@ class Phase(enum.Enum):
 
 
 class MemberPhase(enum.Enum):
-    """Of one safekeeper's connection."""
+    """The phase of one safekeeper's connection."""
 
     OFFLINE = enum.auto()
     GREETING = enum.auto()  # greeting sent
@@ -229,7 +232,7 @@ class Proposer:
 
     @property
     def elected(self) -> bool:
-        """Whether this proposer leads its term."""
+        """Return whether this proposer has won the election of its term."""
         return self.phase is Phase.ELECTED
 
     @property
@@ -238,16 +241,16 @@ class Proposer:
         return self.elected and self.commit_lsn >= self.term_start_lsn
 
     def is_voter(self, slot: int) -> bool:
-        """Whether this safekeeper counts."""
+        """Return whether this safekeeper counts towards a quorum."""
         key = self._key(self.members[slot])
         return any(key in voters for voters in self._sets)
 
     def voters(self) -> tuple[int, ...]:
-        """How many voters each set has."""
+        """Return the number of voters in each member set."""
         return tuple(map(len, self._sets))
 
     def voter_bits(self, slot: int) -> int:
-        """In which of the sets this safekeeper is a voter: bit 0 for the first, bit 1 for the second."""
+        """Return the member sets in which this safekeeper votes: bit 0 for the first set, bit 1 for the second."""
         key = self._key(self.members[slot])
         return sum(1 << place for place, voters in enumerate(self._sets) if key in voters)
 
@@ -269,14 +272,14 @@ class Proposer:
         return [member.slot for member in active if member.flush_lsn or member.slot == self.donor_slot]
 
     def donor_end(self, slot: int) -> Lsn:
-        """Up to where this safekeeper's log is known to be ours."""
+        """Return the LSN up to which this safekeeper's log is known to match the proposer's."""
         floor = self.term_start_lsn if slot == self.donor_slot else INVALID_LSN
         return max(self.members[slot].flush_lsn, floor)
 
     # -- the election
 
     def _key(self, member: Member) -> int:
-        """What identifies a voter: its node id, or without generations its place in the list."""
+        """Return a voter's identity: its node id, or without generations its place in the list."""
         if self.mconf.generation:
             return -1 if member.node_id is None else member.node_id
         return member.slot

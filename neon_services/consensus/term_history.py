@@ -35,7 +35,7 @@ def check(history: TermHistory) -> None:
 
 
 def divergence_lsn(leader: TermHistory, mine: TermHistory, flush_lsn: Lsn) -> Lsn | None:
-    """Where a log with history ``mine`` (restricted to its ``flush_lsn``) parts from the leader's log.
+    """Return the LSN at which a log with history ``mine`` (restricted to its ``flush_lsn``) diverges from the leader's log.
 
     The leader streams from there and the acceptor cuts its log there; both compute it. None when they share no term: the
     log is then useless as a whole. Raises CorruptionError when one term starts at two positions.

@@ -162,7 +162,10 @@ def library() -> ctypes.CDLL:
 
 
 def why_unavailable() -> str:
-    """Empty if this installation has the lanes. Without their library, the WAL scanner falls back to Python too."""
+    """Return why this installation lacks the lanes, or an empty string if it has them.
+
+    Without their library, the WAL scanner falls back to Python too.
+    """
     try:
         library()
     except ConfigError as error:

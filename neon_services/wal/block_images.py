@@ -26,7 +26,7 @@ _ZEROS = re.compile(rb"\0{16,}")
 
 
 def image_body(tag: RelTag, block: int, page: bytes, main: bytes = b"") -> bytes:
-    """All behind the header of a record with this page and short main data. The page's longest run of zeros is the hole."""
+    """Return the body of a record with this page image and short main data. The page's longest run of zeros is the hole."""
     info, hole_offset = _APPLY, 0
     hole = max(_ZEROS.finditer(page, _PAGE_HEADER_SIZE), key=lambda zeros: zeros.end() - zeros.start(), default=None)
     if hole is not None:
@@ -38,7 +38,7 @@ def image_body(tag: RelTag, block: int, page: bytes, main: bytes = b"") -> bytes
 
 
 def applied_images(record: bytes | memoryview, end_lsn: int) -> dict[int, bytes]:
-    """Per block id the page that redo of this record installs, with the record's end as its LSN.
+    """Return, by block id, the pages that redo of this record installs, with the record's end as their LSN.
 
     Left out are images that are compressed, empty, or only for consistency checking. Raises CorruptionError.
     """

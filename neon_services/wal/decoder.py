@@ -83,7 +83,7 @@ class WalDecoder:
         verify_crc: bool = True,
         blank_headers: bool = False,
     ) -> None:
-        """With ``blank_headers`` the records come without ``xl_prev`` and ``xl_crc``, as layers store them.
+        """Create a decoder. With ``blank_headers`` the records come without ``xl_prev`` and ``xl_crc``, as layers store them.
 
         The decoder has validated both, they would not compress, and every block of a layer has a checksum of its own.
         """

@@ -159,7 +159,7 @@ def build_shutdown_checkpoint_record(checkpoint: bytes, *, prev_lsn: int) -> byt
 
 
 def record_start(lsn: int, segment_size: int = WAL_SEGMENT_SIZE) -> Lsn:
-    """Where a record inserted at this end of WAL begins: aligned, and past the page header at a page start."""
+    """Return where a record inserted at this end of WAL begins: aligned, and past the page header at a page start."""
     return skip_page_header(align_lsn(lsn), segment_size)
 
 

@@ -21,7 +21,7 @@ _library = bind_waldec(waldec_restore_pages=(None, c_void_p, c_void_p, c_void_p,
 
 
 def full_pages(batch: WalBatch, refs: np.ndarray) -> tuple[npt.NDArray[np.intp], bytes]:
-    """Which of these references of the batch give a page without redo, and those pages, one after another."""
+    """Return the indexes of the block references that give a page without redo, and those pages, concatenated."""
     numbers = np.flatnonzero(refs["flags"] & REF_FPI)
     if not len(numbers):
         return numbers, b""

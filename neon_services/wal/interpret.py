@@ -51,7 +51,7 @@ _BLOCK_FIELDS = ("rec", "spc", "db", "rel", "block_id", "fork", "blk")
 
 @dataclass(frozen=True, slots=True)
 class Values:
-    """One row per block that a record names. ``record`` is the number of its record, ascending."""
+    """Columns with one row for each block that a record names. ``record`` is the number of the row's record, ascending."""
 
     record: I64Array
     hi: U64Array
@@ -67,7 +67,7 @@ class Values:
 
 @dataclass(frozen=True, slots=True)
 class InterpretedBatch:
-    """All that WAL from ``start_lsn`` to ``next_lsn`` does. ``data`` is what values and metadata are cut from."""
+    """The effects of the WAL from ``start_lsn`` to ``next_lsn``. Values and metadata are slices of ``data``."""
 
     start_lsn: Lsn
     next_lsn: Lsn
@@ -201,7 +201,7 @@ class _Metadata:
             self._put_rows(rows, made)
 
     def put_others(self) -> None:
-        """All that remain, one by one."""
+        """Add the metadata of all remaining records, one by one."""
         for row in np.flatnonzero(self._others).tolist():
             record = Record.of(self._batch, row, self._pg_major)
             metadata = metadata_of(record)
@@ -215,7 +215,10 @@ class _Metadata:
 
 
 def _clears(batch: WalBatch) -> list[tuple[int, ClearBits, bytes]]:
-    """What heap records clear in visibility maps: once for a page after each vacuum, so one by one."""
+    """Return the visibility map bits that heap records clear.
+
+    That happens once for a page after each vacuum, so the records are handled one by one.
+    """
     records, refs = batch.records, batch.refs
     implied = (refs["flags"] & REF_IMPLIED_VM) != 0
     clears = np.zeros(len(records), bool)

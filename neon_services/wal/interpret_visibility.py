@@ -30,7 +30,10 @@ Block = tuple[int, int, int]  # block id, fork, block
 def cleared_bits(
     rmid: int, info: int, main: bytes, relation: tuple[int, int, int], blocks: list[Block]
 ) -> md.ClearVmBits | md.NeonClearVmBits | None:
-    """What a heap record clears; ``blocks`` are those that it names, of ``relation`` (tablespace, database, relation)."""
+    """Return the bits that a heap record clears, or None.
+
+    ``blocks`` are the blocks that it names in ``relation`` (tablespace, database, relation).
+    """
     operation = _OPERATIONS[rmid].get(info & _OPCODE_MASK)
     if operation is None or not blocks or operation[1] >= len(main):
         return None

@@ -89,7 +89,7 @@ class _Varints:
 
 
 class _Scattered:
-    """All numbers of a message on their way to their places: written at once, as each call of numpy has its price."""
+    """Collects all numbers of a message with their offsets, to write them at once, because each numpy call has an overhead."""
 
     def __init__(self) -> None:
         self._columns: list[tuple[I64Array, U64Array, I64Array]] = []

@@ -45,7 +45,7 @@ class Selection:
 
 
 def select(batch: InterpretedBatch, shard: ShardIdentity) -> Selection:
-    """What the shard gets of a batch."""
+    """Return the part of a batch that the shard receives."""
     values = batch.values
     count = len(batch.end_lsn)
     local = shard.holds_blocks(values.rel, values.fork, values.block)

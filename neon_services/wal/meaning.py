@@ -65,7 +65,7 @@ class NextOid(NamedTuple):
 
 
 class SettingsChange(NamedTuple):
-    """What the server does from here on; None: as before."""
+    """A change of the server's settings from this record on. A field that is None is unchanged."""
 
     wal_level: int | None  #: only in majors whose checkpoints have it
     track_commit_timestamp: bool | None
@@ -112,13 +112,13 @@ Meaning = md.MetadataRecord | _Unsent | _ForStandbys
 
 
 def meaning_of(record: Record) -> Meaning | None:
-    """What the record says about other things than pages; None when nothing. Raises CorruptionError."""
+    """Return what the record says about things other than pages, or None if it says nothing. Raises CorruptionError."""
     parse = _PARSERS.get(record.rmid)
     return None if parse is None else parse(record)
 
 
 def metadata_of(record: Record) -> md.MetadataRecord | None:
-    """The same as Neon sends it: records of the XLOG resource manager are left to the pageserver as they are."""
+    """Return the record's metadata as Neon sends it. Records of the XLOG resource manager go to the pageserver unparsed."""
     if record.rmid == XLOG:
         return md.XlogRaw(record.opcode, record.end_lsn, record.main)
     if (record.rmid, record.opcode) in ((STANDBY, _STANDBY_LOCK), (XACT, xact.ASSIGNMENT)):

@@ -39,7 +39,7 @@ class Record(NamedTuple):
 
     @property
     def opcode(self) -> int:
-        """What the record does, without the flags that stand beside it."""
+        """Return the record's operation code, without the flags beside it."""
         return self.info & (xact.OPCODE_MASK if self.rmid == XACT else 0xF0)
 
     def unpack(self, layout: str, offset: int = 0) -> tuple[int, ...]:

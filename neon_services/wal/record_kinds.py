@@ -67,7 +67,7 @@ def are_xact_ends_with_database(batch: WalBatch) -> BoolArray:
 
 
 def times_of_plain_xact_ends(batch: WalBatch, rows: I64Array) -> I64Array:
-    """When these transactions ended or were prepared, in microseconds since 2000-01-01."""
+    """Return when these transactions ended or were prepared, in microseconds since 2000-01-01."""
     records = batch.records[rows]
     at = records["blob_off"].astype(np.int64) + 8 + records["main_off"] + _time_offsets(records)
     blob = np.frombuffer(batch.blob, np.uint8)

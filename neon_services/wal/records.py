@@ -76,12 +76,12 @@ class WalDecodeError(NeonError):
 
     @property
     def natural_end(self) -> bool:
-        """True when nothing was ever written here, or the page belongs to an older use of the file."""
+        """Return whether nothing was ever written here, or the page belongs to an older use of the file."""
         return self.reason in _NATURAL_ENDS
 
 
 def check_segment_size(segment_size: int) -> None:
-    """Raises ValueError when no server has WAL segments of this size."""
+    """Raise ValueError if no server has WAL segments of this size."""
     if segment_size <= 0 or segment_size % XLOG_BLCKSZ or segment_size > 1 << 30:
         raise ValueError(f"WAL segments cannot have {segment_size} bytes")
 

@@ -169,11 +169,11 @@ class TenantPools:
         self._closed = False
 
     def of(self, tenant: TenantId, pg_major: int) -> "TenantRedo":
-        """What a tenant's timelines use. It costs nothing until they do."""
+        """Return the redo handle for a tenant's timelines. It costs nothing until they use it."""
         return TenantRedo(self, tenant, pg_major)
 
     async def apply(self, tenant: TenantId, pg_major: int, requests: Sequence[RedoRequest]) -> list[RedoResult]:
-        """As ``RedoPool.apply``."""
+        """Run ``RedoPool.apply`` in the tenant's pool, which is created on first use."""
         if self._closed:
             raise Cancelled("the redo pools are closed")
         use = self._uses.get((tenant, pg_major))
@@ -187,7 +187,7 @@ class TenantPools:
             use.ended_at = time.monotonic()
 
     async def end_idle(self) -> None:
-        """To be called every second or so."""
+        """Close the pools that have been idle for too long, or exceed the number of idle pools. Call this about once a second."""
         idle = sorted((key for key, use in self._uses.items() if not use.calls), key=lambda key: -self._uses[key].ended_at)
         oldest = time.monotonic() - self._idle_s
         over = [key for place, key in enumerate(idle) if place >= self._most_idle or self._uses[key].ended_at < oldest]
@@ -210,5 +210,5 @@ class TenantRedo:
     pg_major: int
 
     async def apply(self, requests: Sequence[RedoRequest]) -> list[RedoResult]:
-        """As ``RedoPool.apply``."""
+        """Run ``RedoPool.apply`` in this tenant's pool."""
         return await self.pools.apply(self.tenant, self.pg_major, requests)

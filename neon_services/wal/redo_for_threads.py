@@ -136,14 +136,17 @@ class ThreadRedoPools:
         self._pools: weakref.WeakValueDictionary[tuple[TenantId, int], ThreadRedo] = weakref.WeakValueDictionary()
 
     def of(self, tenant: TenantId, pg_major: int) -> ThreadRedo:
-        """What a tenant's timelines use."""
+        """Return the redo pool for a tenant's timelines, creating it on first use."""
         pool = self._pools.get((tenant, pg_major))
         if pool is None:
             pool = self._pools[tenant, pg_major] = ThreadRedo(self, pg_major)
         return pool
 
     async def tend(self) -> None:
-        """To be called every second or so. Raises as ``ThreadRedo.ensure_helper``."""
+        """Maintain the running pools, and end the helpers of idle ones.
+
+        Call this about once a second. Raises the errors of ``ThreadRedo.ensure_helper``.
+        """
         idle = [pool for pool in list(self.running) if not await pool.tend()]
         for place, pool in enumerate(sorted(idle, key=lambda pool: -pool.used_at)):
             if place >= self._most_idle or pool.used_at < time.monotonic() - self._idle_s:

@@ -22,7 +22,7 @@ ANSWER_SIZE = _ANSWER.size + PAGE_SIZE
 
 
 class RedoStatus(enum.IntEnum):
-    """What became of one page; the helper's own numbers."""
+    """The outcome of one page's redo, in the helper's own numbers."""
 
     OK = 0
     ERROR = 1

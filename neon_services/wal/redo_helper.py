@@ -180,7 +180,7 @@ class RedoHelper:
 
     @property
     def alive(self) -> bool:
-        """False once the process is known to have ended."""
+        """Return False once the process is known to have ended."""
         return self._pipes.failure is None
 
     async def _call(self, op: int, n: int, parts: list[bytes]) -> bytearray:
@@ -206,7 +206,9 @@ class RedoHelper:
         return await self._pages(redo_frames.OP_REDO, requests)
 
     async def verify(self, requests: Sequence[RedoRequest]) -> list[RedoResult]:
-        """The same, and after each record compare the page with the record's consistency image, if it has one."""
+        """Reconstruct pages like ``apply``, and after each record compare the page with the record's consistency image, if it
+        has one.
+        """
         return await self._pages(redo_frames.OP_VERIFY, requests)
 
     async def mask(self, pages: Sequence[tuple[int, int, bytes]]) -> list[bytes]:

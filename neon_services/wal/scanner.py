@@ -51,7 +51,7 @@ class WalScanner:
 
     @property
     def error(self) -> str:
-        """Why the last chunk was refused."""
+        """Return why the last chunk was refused."""
         return str(self._library.walscan_error(self.handle).decode())
 
     @property

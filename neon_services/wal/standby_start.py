@@ -52,7 +52,10 @@ class Running:
 def make_standby_start(
     control: bytes, base_lsn: Lsn, major: int, previous_lsn: Lsn | None = None, running: Running | Sequence[int] = ()
 ) -> FirstCheckpoint:
-    """With ``previous_lsn`` it can replay from ``base_lsn`` on. A plain ``running`` has the open xids, oldest first."""
+    """Fabricate the checkpoint from which a hot standby starts at ``base_lsn``.
+
+    With ``previous_lsn`` the standby can replay from ``base_lsn`` on. A plain ``running`` lists the open xids, oldest first.
+    """
     postgres_major(major, "computes", COMPUTE_MAJORS)
     stored = ControlFile.parse(control)
     size, next_xid, now = stored.xlog_seg_size, stored.checkpoint.next_full_xid & 0xFFFF_FFFF, int(time.time())
@@ -72,7 +75,10 @@ def make_standby_start(
 
 
 def make_recovery_start(control: bytes, base_lsn: Lsn, major: int, previous_lsn: Lsn) -> FirstCheckpoint:
-    """For a base backup. No record lists the open transactions, so a hot standby would wait for the next real one."""
+    """Fabricate the checkpoint from which a base backup recovers.
+
+    No record lists the open transactions, so a hot standby would wait for the next real record that does.
+    """
     stored = ControlFile.parse(control)
     oldest_active = stored.checkpoint.oldest_active_xid or stored.checkpoint.next_full_xid & 0xFFFF_FFFF
     checkpoint = replace(stored.checkpoint, tli=TLI, prev_tli=TLI, oldest_active_xid=oldest_active)
@@ -120,14 +126,14 @@ def _segment_bytes(segment_size: int) -> int:
 
 
 def _position(lsn: int, segment_size: int) -> int:
-    """How many bytes of records come before an LSN: page headers do not count."""
+    """Return how many bytes of records come before an LSN, not counting page headers."""
     page, offset = divmod(lsn % segment_size, XLOG_BLCKSZ)
     within = max(0, offset - page_header_size(lsn - offset, segment_size))
     return lsn // segment_size * _segment_bytes(segment_size) + (page and page * _PAGE_BYTES - _LONGER) + within
 
 
 def _lsn_of(position: int, segment_size: int) -> Lsn:
-    """Where a record at this position begins."""
+    """Return the LSN at which a record begins after ``position`` bytes of records."""
     segment, rest = divmod(position, _segment_bytes(segment_size))
     page, offset = divmod(rest + _LONGER, _PAGE_BYTES)
     return Lsn(segment * segment_size + page * XLOG_BLCKSZ + SHORT_PAGE_HEADER + offset)

@@ -39,7 +39,10 @@ class WalWriter:
         self._put(seal_record(XLOG, FPI, image_body(tag, block, page), prev_lsn=self._previous_lsn))
 
     def put_unlogged_page(self, tag: RelTag, block: int, page: bytes) -> None:
-        """The same for pageservers only: a server that replays WAL empties unlogged relations, and fails when it finds them."""
+        """Write a page image that only pageservers apply.
+
+        A server that replays WAL empties unlogged relations, and fails when it finds their pages in the WAL.
+        """
         body = image_body(tag, block, page, encode_message("", b""))
         self._put(seal_record(LOGICAL_MESSAGE, 0, body, prev_lsn=self._previous_lsn))
 
@@ -48,12 +51,12 @@ class WalWriter:
         self._put(self._message(path, content))
 
     def end_after_file(self, path: str, size: int) -> Lsn:
-        """Where the WAL would end after ``put_file`` with so many bytes."""
+        """Return where the WAL would end after ``put_file`` with a file of this size."""
         length = len(self._message(path, bytes(size)))
         return record_end(record_start(self.end_lsn, self._control.xlog_seg_size), length, self._control.xlog_seg_size)
 
     def take(self) -> tuple[Lsn, bytes]:
-        """Everything since the last time, and where it begins."""
+        """Return the start LSN and the bytes of the WAL written since the last call."""
         taken = self._taken_lsn, b"".join(self._parts)
         self._taken_lsn = self.end_lsn
         self._parts.clear()

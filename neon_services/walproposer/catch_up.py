@@ -49,7 +49,7 @@ def _is_behind(link: SafekeeperLink, session: pgclient.PgClient | None) -> bool:
 
 
 def _is_served(link: SafekeeperLink, session: pgclient.PgClient | None) -> bool:
-    """Whether this is still the member's connection, and takes WAL."""
+    """Return whether the session is still the member's connection, and accepts WAL."""
     return link.session is session and link.member.phase is MemberPhase.ACTIVE
 
 

@@ -44,7 +44,7 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
 
 @dataclass(frozen=True, slots=True)
 class WalProposerConfig:
-    """What the process needs to know. ``generation`` 0 is the legacy mode without membership generations."""
+    """The settings of the walproposer process. ``generation`` 0 is the legacy mode without membership generations."""
 
     ttid: TenantTimelineId
     safekeepers: tuple[tuple[str, int], ...]
@@ -70,7 +70,7 @@ class WalProposerConfig:
     pipeline_after_s: float = PIPELINE_AFTER_MS / 1000
 
     def token(self) -> str | None:
-        """It is read for each connection, because it can change. Raises ConfigError."""
+        """Read the token from its file. It is read for each connection, because it can change. Raises ConfigError."""
         if self.token_file is None:
             return None
         try:
@@ -79,7 +79,7 @@ class WalProposerConfig:
             raise ConfigError(f"the token in {self.token_file} cannot be read: {error.strerror}") from None
 
     def proposer(self) -> ProposerConfig:
-        """What the state machine needs of it."""
+        """Return the part of the configuration that the state machine needs."""
         return ProposerConfig(
             ttid=self.ttid,
             safekeepers=len(self.safekeepers),
@@ -93,7 +93,7 @@ class WalProposerConfig:
 
 
 def parse_conninfo_options(text: str) -> ClientTls:
-    """What Neon's setting neon.safekeeper_conninfo_options says, as far as it is about TLS. Raises ConfigError for the rest."""
+    """Parse the TLS options of Neon's setting neon.safekeeper_conninfo_options. Raises ConfigError for any other option."""
     what = "safekeeper_conninfo_options"
     try:
         options = psycopg.conninfo.conninfo_to_dict(text)

@@ -23,7 +23,7 @@ _CLOSED, _DIRECT, _PYTHON = range(3)
 
 
 class Owner(Protocol):
-    """What the lanes need of the proposer process."""
+    """The interface that the lanes need of the proposer process."""
 
     core: Proposer
     ring: WalRing | None
@@ -128,7 +128,7 @@ class ProposerLanes:
             lane.revoke()
 
     def grant(self) -> None:
-        """Before each wait: if WAL is streaming, give the C code the present state and let it run."""
+        """Give the C code the current state and let it run, if WAL is streaming. Call this before each wait of the event loop."""
         self._granted = False
         self.revoke()
         owner, c, ring, connection = self._owner, self.c, self._owner.ring, self.postgres.connection

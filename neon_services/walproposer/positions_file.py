@@ -10,7 +10,9 @@ _BYTES = 24
 
 
 class PositionsFile:
-    """In shared memory: what the slowest shard has on its disk and in object storage, and the logical size; 0 until known.
+    """A shared memory file with the slowest shard's LSNs on disk and in object storage, and the logical size.
+
+    Each is 0 until known.
 
     compute_ctl makes the file. Each value is one aligned 64-bit word, so that a reader never sees half of a change.
     """

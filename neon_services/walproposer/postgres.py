@@ -32,7 +32,7 @@ _XLOG_HEADER = 25
 
 @dataclass(frozen=True, slots=True)
 class PostgresAddress:
-    """Where Postgres listens; ``host`` may be the directory of its Unix socket."""
+    """The address of the local Postgres. ``host`` may be the directory of its Unix socket."""
 
     host: str
     port: int
@@ -150,7 +150,7 @@ class PostgresLink:
             self._client.write(_STATUS.pack(b"d", 38, b"r", commit_lsn, commit_lsn, applied_lsn, timestamp, 0))
 
     def send_standby_feedback(self, feedback: HotStandbyFeedback) -> None:
-        """What the read replicas still need, so that vacuum on this Postgres spares it."""
+        """Send the read replicas' hot standby feedback to Postgres, so that vacuum spares the rows that they still need."""
         if self._client is not None:
             mask = 0xFFFF_FFFF
             self._client.send_copy_data(

@@ -33,11 +33,11 @@ class WalRing:
 
     @property
     def address(self) -> int:
-        """Of the first byte of the memory, in which the byte of an LSN is at ``lsn % size``; until grow()."""
+        """Return the address of the ring's memory, in which an LSN's byte is at ``lsn % size``. It is valid until grow()."""
         return ctypes.addressof(ctypes.c_char.from_buffer(self._buffer))
 
     def extended_to(self, end: Lsn) -> None:
-        """Somebody else has written the bytes up to this position, where append() would have put them."""
+        """Record that other code has written the bytes up to ``end``, where append() would have put them."""
         self.end = end
 
     def append(self, data: memoryview) -> None:
@@ -55,7 +55,7 @@ class WalRing:
         self.end = Lsn(self.end + length)
 
     def views(self, begin: Lsn, end: Lsn) -> tuple[memoryview, ...]:
-        """One or two views of the bytes [begin, end). They change when the ring wraps around: use or copy them at once."""
+        """Return one or two views of the bytes [begin, end). They change when the ring wraps around: use or copy them at once."""
         if not self.start <= begin <= end <= self.end:
             held = f"{format_lsn(self.start)}..{format_lsn(self.end)}"
             raise NeonError(f"WAL {format_lsn(begin)}..{format_lsn(end)} is not in the ring, which holds {held}")

@@ -40,7 +40,7 @@ def append_message(header: bytes, views: tuple[memoryview, ...], count: int) -> 
 
 
 class Owner(Protocol):
-    """What a link needs of the process it belongs to."""
+    """The interface that a link needs of the proposer process."""
 
     config: WalProposerConfig
     core: Proposer
@@ -145,7 +145,7 @@ class SafekeeperLink:
         self.owner.member_changed(self)
 
     async def _session(self) -> None:
-        """One connection, from its beginning to its end. Raises what ended it."""
+        """Connect to the safekeeper and run the connection to its end. Raise the error that ended it."""
         config = self.owner.config
         ttid = config.ttid
         parameters = {

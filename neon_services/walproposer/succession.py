@@ -23,7 +23,7 @@ class Superseded(NeonError):
 
 
 async def give_way(config: WalProposerConfig) -> None:
-    """Raises Superseded when a proposer of a later term than that of our last election leads."""
+    """Raise Superseded if the current leader has a later term than this proposer's last election."""
     path = config.term_file
     if path is None or not path.exists():
         return

@@ -50,7 +50,7 @@ Emit = Callable[[dict[str, Any]], None]
 
 
 class WalProposer:
-    """One run: from the campaign to the end of the compute."""
+    """One run of the proposer, from the election to the end of the compute."""
 
     def __init__(self, config: WalProposerConfig, emit: Emit) -> None:
         self.config = config
@@ -188,7 +188,7 @@ class WalProposer:
             await asyncio.sleep(0.001)
 
     def _settled(self) -> bool:
-        """All WAL is committed; or what is left is a part of a record that will never be complete."""
+        """Return whether all WAL is committed, or the rest is part of a record that will never be complete."""
         ring = self.ring
         if ring is None or self.core.commit_lsn >= ring.end:
             return True
@@ -316,7 +316,7 @@ class WalProposer:
     # -- timers
 
     def arm_broadcast(self) -> None:
-        """Have commit_lsn sent to all members when commits pause."""
+        """Start the timer that sends commit_lsn to all members when commits pause."""
         if self._broadcast_timer is None:
             self._broadcast_timer = self._loop.call_later(COMMIT_BROADCAST_S, self._broadcast_later)
 
