@@ -55,7 +55,7 @@ _OPTIONS: Any = {
 
 
 class InvalidToken(NeonError):
-    """No token, or one that proves nothing: HTTP status 401."""
+    """The request has no token, or an invalid one: HTTP status 401."""
 
 
 class PermissionDenied(NeonError):
@@ -63,11 +63,12 @@ class PermissionDenied(NeonError):
 
 
 class Scope(StrEnum):
-    """What a token is for, with Neon's names.
+    """The purpose of a token, with Neon's names.
 
-    Three are ours. ``proxy`` opens only what proxies ask the control plane. ``compute_agent`` opens the agent of the
-    compute host that the token names: whoever has a shell there can take the agent's port and be shown that token.
-    ``timeline`` opens one timeline's pages and WAL. It is a scope because an earlier release would ignore a mere claim.
+    Three scopes are not in upstream Neon. ``proxy`` opens only the requests that proxies send to the control plane.
+    ``compute_agent`` opens only the agent of the compute host that the token names, because a user with a shell there can take
+    the agent's port and receive that token. ``timeline`` opens one timeline's pages and WAL. It is a scope because an earlier
+    release would ignore a mere claim.
     """
 
     TENANT = "tenant"
@@ -86,7 +87,7 @@ class Scope(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Claims:
-    """What a storage token says. A token of scope ``tenant`` always names its tenant."""
+    """The claims of a storage token. A token of scope ``tenant`` always names its tenant."""
 
     scope: Scope
     tenant_id: TenantId | None = None
@@ -159,7 +160,7 @@ def sign_token(key: Ed25519PrivateKey, claims: dict[str, Any]) -> str:
 
 
 def parse_public_keys(pem: bytes, where: str) -> list[Ed25519PublicKey]:
-    """All public keys of a PEM file. Raises ConfigError naming ``where``."""
+    """Return all public keys of a PEM file. Raises ConfigError naming ``where``."""
     found: list[Ed25519PublicKey] = []
     for block in _PEM_BLOCK.finditer(pem):
         if block[1] != b"PUBLIC KEY":
@@ -244,9 +245,9 @@ class KeyRing(Reloadable):
 
 @dataclass(frozen=True, slots=True)
 class TokenSource:
-    """Where this process finds the token that it presents to others: a file, else a variable of the environment, else a value.
+    """The source of the token that this process presents to others: a file, else an environment variable, else a value.
 
-    It is read at each use, so that a new token needs no restart, and it is not part of any configuration that is shown.
+    The token is read at each use, so that a new one needs no restart. It is not part of any configuration that is shown.
     """
 
     path: Path | None = None

@@ -62,7 +62,7 @@ class ClusterEpoch:
         self._looked_s = began_s
 
     def before_write(self) -> None:
-        """The same, unless the last look is new enough."""
+        """Check the bucket's epoch like ``look``, unless the last check is recent enough."""
         if _now_s() - self._looked_s >= LOOK_LASTS_S:
             self.look()
 
@@ -85,7 +85,7 @@ async def in_daemon_thread(look: Callable[[], None]) -> None:
 
 
 async def check_at_start(check: Check) -> None:
-    """To be awaited before a service answers anybody. Raises ClusterTakenOver."""
+    """Check the cluster epoch. Await this before a service answers any request. Raises ClusterTakenOver."""
     try:
         async with asyncio.timeout(START_PATIENCE_S):
             await check()

@@ -45,7 +45,7 @@ class Disk:
         return linux.pwritev(descriptor, views, offset, flags)
 
     def pread(self, descriptor: int, count: int, offset: int) -> bytes:
-        """At most ``count`` bytes from a place; none at the end of the file."""
+        """Read at most ``count`` bytes at an offset. Return no bytes at the end of the file."""
         return os.pread(descriptor, count, offset)
 
     def preadv(self, descriptor: int, views: list[memoryview | bytearray], offset: int, flags: int = 0) -> int:
@@ -108,11 +108,10 @@ class Disk:
             return None
 
     def exists(self, path: Path) -> bool:
-        """Whether there is something of this name."""
         return path.exists()
 
     def names(self, directory: Path) -> list[str]:
-        """What is in a directory, sorted."""
+        """Return the sorted names in a directory."""
         return sorted(os.listdir(directory))  # noqa: PTH208 - names, not paths
 
     def rename(self, source: Path, target: Path) -> None:
@@ -172,7 +171,11 @@ def try_writeback(disk: Disk, descriptor: int, offset: int, count: int) -> bool:
 
 
 def write_behind(disk: Disk, descriptor: int, old_size: int, size: int) -> None:
-    """For a growing file that will be synced: one large sync would hold up the commits on the same disk. Raises OSError."""
+    """Start the writeback of a growing file that will be synced, because one large sync would delay the commits on the same
+    disk.
+
+    Raises OSError.
+    """
     if (end := size - size % _WRITE_BEHIND_BYTES) > old_size:
         try_writeback(disk, descriptor, 0, end)
 

@@ -38,7 +38,7 @@ class DiskWatch:
             threading.Thread(target=run, name=name, daemon=True).start()
 
     def stop(self) -> None:
-        """Does not wait for a probe that hangs."""
+        """Stop probing, without waiting for a probe that hangs."""
         self._stopped.set()
 
     def problem(self) -> str | None:

@@ -68,7 +68,10 @@ def is_change_by_web_page(request: web.Request) -> bool:
 async def _handle_or_abort(
     request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
-    """Once a response has begun, only a closed connection tells the client of a failure. An error body would corrupt it."""
+    """Run the handler, and abort the connection if it fails after its response has begun.
+
+    Only a closed connection can then tell the client of the failure, because an error body would corrupt the response.
+    """
     try:
         return await handler(request)
     except Exception:
@@ -118,7 +121,7 @@ async def read_json_object(request: web.Request) -> dict[str, Any]:
 
 
 def bad_request(message: str) -> ApiError:
-    """For ``validation.convert``."""
+    """Return an ApiError 400, as the error factory for ``validation.convert``."""
     return ApiError(400, message)
 
 
@@ -188,7 +191,7 @@ async def serve(application: web.Application, host: str, port: int) -> web.AppRu
 
 
 async def serve_socket(application: web.Application, listener: socket.socket) -> web.AppRunner:
-    """The same on a socket that listens already."""
+    """Serve an application on a socket that is already listening."""
     await web.SockSite(runner := await _set_up(application), listener).start()
     return runner
 
@@ -202,7 +205,7 @@ async def _set_up(application: web.Application) -> web.AppRunner:
 
 
 async def read_at_most(stream: StreamReader | asyncio.StreamReader, size_max: int) -> bytes:
-    """All that somebody says who is not trusted. Raises ValueError when it is too much."""
+    """Read an untrusted stream to its end. Raises ValueError if it has more than ``size_max`` bytes."""
     content = bytearray()
     while chunk := await stream.read(1 << 16):
         content += chunk
@@ -212,7 +215,7 @@ async def read_at_most(stream: StreamReader | asyncio.StreamReader, size_max: in
 
 
 async def serve_unix(application: web.Application, path: Path) -> web.AppRunner:
-    """The same at a Unix socket: whoever may enter its directory may do everything."""
+    """Serve an application on a Unix socket. Every user who may enter the socket's directory has full access."""
     runner = web.AppRunner(application, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT_S)
     await runner.setup()
     await web.UnixSite(runner, path).start()

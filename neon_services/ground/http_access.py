@@ -19,7 +19,7 @@ Endpoint = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Needs(Enum):
-    """What an endpoint asks of its caller."""
+    """The authentication that an endpoint requires of its caller."""
 
     NOTHING = auto()
     TENANT = auto()  #: a token of the tenant, or the service's own
@@ -31,7 +31,7 @@ Table = Mapping[tuple[str, str], Needs]
 
 
 def needs(table: Table, method: str, path: str) -> Needs | None:
-    """What a route needs; None: nobody has said, so nobody may. HEAD is GET without a body."""
+    """Return the authentication that a route needs, or None for an unlisted route, which nobody may call. HEAD counts as GET."""
     return table.get(("GET" if method == "HEAD" else method, path))
 
 
@@ -98,7 +98,7 @@ class HttpAccess:
         return check
 
     async def _check(self, request: web.Request) -> None:
-        """Raises InvalidToken, PermissionDenied, or ApiError for a request that names no tenant."""
+        """Authorize a request. Raises InvalidToken, PermissionDenied, or ApiError for a request that names no tenant."""
         if request.match_info.http_exception is not None:
             return  # no such path or method: the answer says just that
         if not self._keys.asks:

@@ -43,7 +43,7 @@ def _version_text(binary: str, _changed_ns: int) -> str:
 
 
 def server_version_text(binary: Path | str) -> str:
-    """What the server program that is installed now says about itself. Raises ConfigError."""
+    """Return the version text of the server program that is installed now. Raises ConfigError."""
     found = shutil.which(binary)
     if found is None:
         raise ConfigError(f"cannot run {binary}: there is no such program")
@@ -56,9 +56,9 @@ def _build(server: Path | str) -> str | None:
 
 
 def require_a_server(pg_distrib_dir: Path) -> None:
-    """Raises ConfigError when all servers there were changed to builds that have no libraries, as by an upgrade by hand.
+    """Raise ConfigError if all installed servers were changed to builds that have no libraries, as by a manual upgrade.
 
-    A service that starts all the same gets tenants or endpoints, and can serve none of them; other hosts could.
+    A service that started anyway would get tenants or endpoints that it cannot serve, although other hosts could.
     """
     strange = []
     for server in sorted(pg_distrib_dir.glob("[0-9]*/bin/postgres")):

@@ -70,7 +70,7 @@ def branch_lsn(lsn: int) -> Lsn:
 
 
 def skip_page_header(lsn: int, segment_size: int = WAL_SEGMENT_SIZE) -> Lsn:
-    """Where a record that starts at or after this position really begins: past the page header at a page start."""
+    """Return where a record that starts at or after this position really begins: past the page header at a page start."""
     if lsn % XLOG_BLCKSZ == 0:
         return Lsn(lsn + page_header_size(lsn, segment_size))
     return Lsn(lsn)

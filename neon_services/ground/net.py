@@ -21,7 +21,7 @@ def parse_host_port(text: str, *, what: str, default_port: int | None = None) ->
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where an HTTP or gRPC service is reached."""
+    """The address of an HTTP or gRPC service."""
 
     host: str
     port: int

@@ -23,13 +23,13 @@ _SCHEMAS = "#/components/schemas/{name}"
 
 
 def shaped_like(kind: type, description: str | None = None) -> msgspec.Meta:
-    """For a plain dict that has the fields of a type which the same document uses elsewhere."""
+    """Return the annotation for a plain dict that has the fields of a type which the same document uses elsewhere."""
     return msgspec.Meta(description=description, extra_json_schema={"$ref": _SCHEMAS.format(name=kind.__name__)})
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """What a route takes and returns."""
+    """The declared parameters, body and result of a route."""
 
     summary: str = ""
     returns: Any = None
@@ -64,7 +64,7 @@ def route(**declared: Any) -> Callable[[Callable[P, Awaitable[object]]], Callabl
 
 
 def operations_of(router: web.UrlDispatcher) -> dict[tuple[str, str], Operation]:
-    """By method and path, for the routes whose handlers have that decorator."""
+    """Return the operations by method and path, for the routes whose handlers have the ``route`` decorator."""
     return {
         (route.method, route.resource.canonical): route.handler.operation
         for route in router.routes()
@@ -79,7 +79,10 @@ class Schemas:
         self.named: Json = {}
 
     def of(self, kind: Any) -> Json:
-        """Raises TypeError when two different types have one name."""
+        """Return a type's JSON schema, and register the named schemas that it uses.
+
+        Raises TypeError if two different types have one name.
+        """
         (schema,), named = msgspec.json.schema_components([kind], ref_template=_SCHEMAS)
         for name, found in named.items():
             # a class's docstring is for readers of the code
@@ -89,7 +92,7 @@ class Schemas:
         return schema
 
     def content(self, kind: Any, media_type: str = "application/json") -> Json:
-        """Of a request or a response."""
+        """Return the OpenAPI ``content`` of a request or a response of this type."""
         return {"content": {media_type: {"schema": self.of(kind)}}}
 
     def describe(self, method: str, path: str, route: Operation, path_types: Mapping[str, Any] = {}) -> Json:

@@ -13,7 +13,7 @@ from neon_services.ground.errors import ConfigError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PostgresMajor:
-    """One major; sizes are in bytes."""
+    """The properties of one major version of Postgres. Sizes are in bytes."""
 
     wal_page_magic: int  #: XLOG_PAGE_MAGIC: each page of WAL begins with it
     control_version: int  #: PG_CONTROL_VERSION: the layout of pg_control
@@ -112,7 +112,10 @@ COMPUTE_MAJORS = tuple(number for number, major in MAJORS.items() if major.compu
 
 
 def postgres_major(number: int, purpose: str = "WAL", supported: Collection[int] = tuple(MAJORS)) -> PostgresMajor:
-    """What is particular to a major. Raises ConfigError that names the supported ones when it is not among them."""
+    """Return the properties of a major version.
+
+    Raises ConfigError, which names the supported versions, if it is not among them.
+    """
     if number not in supported:
         *others, last = map(str, supported)
         raise ConfigError(f"Postgres {number} is not supported for {purpose}: only {', '.join(others)} and {last} are")

@@ -132,7 +132,7 @@ class WatchedProcess:
 
     @property
     def alive(self) -> bool:
-        """Whether it lives at this moment, even if the event loop has not heard of its end yet."""
+        """Return whether the process is alive right now, even if the event loop has not yet noticed its exit."""
         poll = select.poll()
         poll.register(self._descriptor, select.POLLIN)
         return not poll.poll(0)
@@ -166,7 +166,7 @@ def adopt_orphans() -> None:
 
 
 def give_back_large_buffers(reused_bytes: int = 0) -> None:
-    """Have the C library return freed buffers to the system: left alone, it keeps all the memory that was ever in use.
+    """Make the C library return freed buffers to the system. By default it keeps all the memory that was ever in use.
 
     Buffers up to ``reused_bytes`` are kept for reuse, which saves a page fault for every 4 KiB that passes through them.
     """
@@ -176,7 +176,7 @@ def give_back_large_buffers(reused_bytes: int = 0) -> None:
 
 
 def give_back_free_memory() -> None:
-    """Also return the free memory between buffers that are in use."""
+    """Return the free memory between live buffers to the system."""
     _libc.malloc_trim(0)
 
 

@@ -64,7 +64,7 @@ class ProcessCredentials(Credentials):
         self._expires_s = self._refresh_s = 0.0
 
     def get_frozen_credentials(self) -> ReadOnlyCredentials:
-        """Raises NoCredentials."""
+        """Return valid credentials, running the program again when they are due. Raises NoCredentials."""
         # while one thread waits for the program, the others go on with valid credentials
         if self._lock.acquire(blocking=time.time() >= self._expires_s):
             try:

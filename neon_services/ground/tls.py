@@ -44,7 +44,7 @@ class ServerTls(Reloadable):
     """
 
     def __init__(self, key_file: Path, cert_file: Path, *, alpn: tuple[str, ...] = ()) -> None:
-        """Raises ConfigError naming the file."""
+        """Load the key and the certificate. Raises ConfigError naming the file."""
         self._key_file = key_file
         self._cert_file = cert_file
         self._alpn = alpn
@@ -128,7 +128,7 @@ class SslMode(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ClientTls:
-    """How a Postgres-wire client protects its connections."""
+    """The TLS settings of a Postgres-wire client."""
 
     mode: SslMode = SslMode.PREFER
     ca_file: Path | None = None

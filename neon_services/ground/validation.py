@@ -76,7 +76,7 @@ def _parse(kind: Any, value: Any) -> Any:
 
 
 def _hint(kind: Any, field: str, problem: str) -> str:
-    """How to fix a struct's own field: the names that exist, or the description in the field's ``Meta``."""
+    """Return a hint for fixing a struct's own field: the names that exist, or the description in the field's ``Meta``."""
     if not isinstance(kind, type) or not issubclass(kind, msgspec.Struct):
         return ""
     if "unknown field" in problem and not field:

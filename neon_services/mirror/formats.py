@@ -50,7 +50,7 @@ class Manifest(msgspec.Struct):
 
 
 class Records(msgspec.Struct):
-    """What the cluster keeps beside its state."""
+    """The files and the audit log that the cluster keeps beside its state."""
 
     source: str
     files: dict[str, Blob]  #: by key
@@ -78,7 +78,7 @@ def encode(value: object) -> bytes:
 
 
 def decode(key: str, content: bytes, kind: type[T]) -> T:
-    """Raises CorruptionError."""
+    """Decompress and parse an object of the mirror. Raises CorruptionError."""
     try:
         return msgspec.json.decode(zstandard.ZstdDecompressor().decompress(content), type=kind)
     except (zstandard.ZstdError, msgspec.DecodeError) as error:

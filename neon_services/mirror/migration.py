@@ -66,7 +66,7 @@ async def _check(source: Site, target: Site) -> None:
 
 
 async def _pass(source: Site, target: Site) -> int:
-    """How many objects have changed."""
+    """Copy all changes from the source to the target once, and return how many objects changed."""
     changed = sum([await _copy_changed(source.control, target.control, key) for key in OF_PLAYBOOKS])
     changed += await _copy_prefix(source.control, target.control, "control/")
     for old, new, parent in ((source.pages, target.pages, "tenants/"), (source.wal, target.wal, "")):

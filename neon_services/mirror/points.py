@@ -40,7 +40,7 @@ def cluster_state(document: Mapping[str, Any], earlier: Mapping[str, Any], *, is
 def next_point(
     before: Point | None, number: int, now: float, cluster: ClusterPart, projects: Mapping[str, ProjectPart]
 ) -> Point | None:
-    """None if a restore from it would give the same as one from ``before``."""
+    """Return the next restore point, or None if a restore from it would give the same result as one from ``before``."""
     unsettled = {OF_CLUSTER: cluster.unsettled} | {part.directory: part.unsettled for part in projects.values()}
     point = Point(
         version=VERSION,

@@ -36,7 +36,7 @@ _ATTEMPTS = 3  # compaction replaces layers at any time
 
 @dataclass(slots=True)
 class _Progress:
-    """What a refresh has copied of a timeline; it survives a failed attempt."""
+    """The objects of a timeline that a refresh has copied. This record survives a failed attempt."""
 
     wal: WalCopy
     pages: dict[str, Blob] = field(default_factory=dict)
@@ -91,7 +91,7 @@ class ProjectCopy:
                 copy.published, copy.newest = published, published.version
 
     def tell(self, document: dict[str, Any], project: Project, notes: Mapping[str, Note]) -> None:
-        """What the control plane has decided, and how far it has seen each timeline committed."""
+        """Update the copy with the control plane's decisions, and with how far it has seen each timeline committed."""
         now = time.monotonic()
         if document is not self._document:
             self._document, self._needed = document, _needed(project)
@@ -109,7 +109,7 @@ class ProjectCopy:
 
     @property
     def behind_since(self) -> float | None:
-        """Since when the manifest lacks something that we know of, on the monotonic clock."""
+        """Return the monotonic time since which the manifest has lacked a known change, or None if it lacks none."""
         times = [copy.missing_commit.known_since for copy in self._timelines.values() if copy.missing_commit]
         return min((one for one in (self._document_since, *times) if one is not None), default=None)
 

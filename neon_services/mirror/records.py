@@ -28,7 +28,7 @@ class RecordsCopy:
         self._seen: set[StoredObject] = set()
 
     async def refresh(self) -> None:
-        """Raises NeonError."""
+        """Copy the records that have changed. Raises NeonError."""
         self.unsettled, self.corruption = self._store.number, ""
         records = None if self.blob is None else await self._store.load(self.blob, Records)
         if records is None or records.source != self._site.place:

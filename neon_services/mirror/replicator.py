@@ -99,7 +99,7 @@ class Replicator:
                 self._projects[project_id][0].blob = copy.blob
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run mirroring passes until cancelled."""
         try:
             while True:
                 began = time.monotonic()
@@ -265,7 +265,10 @@ class Replicator:
             await self._confirm()
 
     async def _confirm(self) -> None:
-        """After an error the same point is written again: the first write may still land."""
+        """Write the unconfirmed restore point.
+
+        After an error the same point is written again, because the first write may still land.
+        """
         if self._unconfirmed is not None:
             await self._store.add_point(self._unconfirmed)
             self.point, self._unconfirmed = self._unconfirmed, None

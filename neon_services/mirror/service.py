@@ -48,7 +48,7 @@ class Mirror(Collector):
         yield CounterMetricFamily("mirror_written_bytes", "Bytes written to the mirror", self._store.written_bytes)
 
     async def keep_up(self) -> None:
-        """Until cancelled. Raises NeonError."""
+        """Repair lost objects and expire old restore points, until cancelled. Raises NeonError."""
         while True:
             await asyncio.sleep(_POLL_S)
             if (point := self._replicator.point) is None:
@@ -65,7 +65,7 @@ class Mirror(Collector):
             await asyncio.sleep(_UPKEEP_S)
 
     async def run(self, host: str, port: int) -> None:
-        """Until a stop signal."""
+        """Run the mirror and its status server until a stop signal."""
 
         async def status(_: web.Request) -> web.Response:
             return json_response(self.status())

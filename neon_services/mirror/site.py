@@ -25,12 +25,12 @@ class Site:
 
     @classmethod
     def open(cls, control: dict[str, Any], pages: dict[str, Any], wal: dict[str, Any]) -> "Site":
-        """Raises ConfigError."""
+        """Open the three storages from their settings. Raises ConfigError."""
         storages = [open_remote_storage(table) for table in (control, pages, wal)]
         return cls(storages[0], storages[1], storages[2], place_of(control, pages, wal))
 
     async def has_data(self) -> bool:
-        """Raises RemoteStorageError."""
+        """Return whether any of the three parts has data. Raises RemoteStorageError."""
         parts = [(self.control, "control/"), (self.pages, "tenants/"), (self.wal, "")]
         return any([await storage.list_directories(prefix) for storage, prefix in parts])
 

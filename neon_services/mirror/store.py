@@ -39,7 +39,7 @@ def directory_of(tenant: str) -> str:
 
 
 def number_of(key: str) -> int | None:
-    """Of a point or a blob; None for an object that is not ours."""
+    """Return the number in the key of a point or a blob, or None for an object that is not the mirror's."""
     digits = key.rpartition("/")[2].partition("-")[0]
     return int(digits) if len(digits) == 12 and digits.isdecimal() else None
 
@@ -122,7 +122,7 @@ class Store:
         return decode(blob.key, await self.get(blob), kind)
 
     async def numbers(self) -> list[int]:
-        """Of all points, in order."""
+        """Return the numbers of all restore points, in order."""
         return [number for key in await self.storage.list_keys(POINTS) if (number := number_of(key)) is not None]
 
     async def point(self, number: int) -> Point:
@@ -162,7 +162,7 @@ class Store:
             raise Superseded(f"restore point {point.number} has vanished from the mirror, or is corrupt") from None
 
     async def add_point(self, point: Point) -> None:
-        """To be repeated with the same point after an error. Raises Superseded."""
+        """Write a restore point. After an error, the caller must retry with the same point. Raises Superseded."""
         key, content = point_key(point.number), encode(point)
         if not await self.storage.put_new(key, content) and await self.storage.get(key) != content:
             raise Superseded(f"another process has written restore point {point.number}: only one mirror may use a prefix")

@@ -28,7 +28,7 @@ class Version:
 
 
 class Published(NamedTuple):
-    """What the project's manifest has of a timeline."""
+    """A timeline's version and entry in the project's manifest."""
 
     version: Version
     entry: TimelineManifest
@@ -66,12 +66,12 @@ class TimelineCopy:
 
     @property
     def end_lsn(self) -> int:
-        """How far the manifest has the timeline in the shape that is needed."""
+        """Return the LSN up to which the manifest has the timeline in the needed shape, or 0."""
         return self.published.entry.end_lsn if self.published and self.published.version.shape == self.needed else 0
 
     @property
     def versions(self) -> list[Version]:
-        """Those in use, the newest last."""
+        """Return the versions in use, the newest last."""
         return [one for one in (self.published.version if self.published else None, self.newest) if one is not None]
 
     @property
@@ -84,7 +84,9 @@ class TimelineCopy:
         return self.newest.wal.tail != self.published.entry.wal
 
     def begin_pass(self, committed_lsn: int, now: float) -> None:
-        """To save requests, WAL is listed only while a commit is missing, and for a while after new WAL."""
+        """Decide whether this pass lists the WAL. To save requests, WAL is listed only while a commit is missing, and for a
+        while after new WAL.
+        """
         if self.needed is None:
             self.missing_commit = None
         elif self.missing_commit is None and committed_lsn > self.end_lsn:
@@ -127,7 +129,7 @@ class Obstacle(NamedTuple):
 
 
 def find_obstacle(needed: Mapping[str, Shape], versions: Mapping[str, Version]) -> Obstacle | None:
-    """Why these versions cannot be in one manifest with the document that needs these timelines."""
+    """Return why these versions cannot be in one manifest with the document that needs these timelines, or None if they can."""
     for timeline_id, shape in needed.items():
         if timeline_id not in versions or versions[timeline_id].shape != shape:
             return Obstacle(Lack.BASE, timeline_id)

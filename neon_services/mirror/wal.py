@@ -30,7 +30,7 @@ def _segment_of(name: str) -> int:
 
 
 def _check(key: str, content: bytes) -> None:
-    """Raises CorruptionError."""
+    """Raise CorruptionError if a WAL object has the wrong size or invalid WAL."""
     name = key.rpartition("/")[2]
     listed, start = Offloaded.of([name], _SIZE), piece_start(name)
     begin = start or _segment_of(name) * _SIZE
@@ -110,7 +110,7 @@ class WalCopy:
         return {name: copied[name] for name in names if name in copied}
 
     def continuing(self, base_lsn: int) -> tuple[dict[str, Blob | bytes], int]:
-        """What a recovery can use after a base, and where that ends."""
+        """Return the WAL objects that a recovery can use after a base, and the LSN at which they end."""
         segment, names = base_lsn // _SIZE, []
         while (name := segment_file_name(segment, _SIZE)) in self.tail:
             names.append(name)

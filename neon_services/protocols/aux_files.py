@@ -71,7 +71,10 @@ def encode_aux_file(path: str, content: bytes) -> bytes:
 
 
 def decode_aux_files(value: bytes) -> list[tuple[str, bytes]]:
-    """All (path, content) of an aux file value; several only when their hashes collide. Raises CorruptionError."""
+    """Return all (path, content) pairs of an aux file value.
+
+    There are several only when their hashes collide. Raises CorruptionError.
+    """
     if not value:
         return []
     found, offset = [], 1

@@ -41,13 +41,13 @@ class Cursor:
         return ProtocolViolation(f"{self._what}: {text} before byte {self._at}")
 
     def finish(self) -> None:
-        """Nothing may be left."""
+        """Raise ProtocolViolation if any bytes are left unread."""
         if self._at != len(self._data):
             raise ProtocolViolation(f"{self._what} has {len(self._data) - self._at} bytes too many")
 
 
 class Layout(Protocol):
-    """How one type is written. ``least`` is the smallest number of bytes that a value takes."""
+    """The encoding of one type. ``least`` is the smallest number of bytes that a value takes."""
 
     least: int
 
@@ -59,7 +59,7 @@ class Layout(Protocol):
 
 
 class Fixed:
-    """One integer; ``code`` is struct's."""
+    """The layout of a fixed-width integer. ``code`` is its format character in ``struct``."""
 
     def __init__(self, code: str) -> None:
         self._struct = struct.Struct(">" + code)
@@ -156,7 +156,7 @@ class Struct:
 
 
 class Enum:
-    """One of several variants. ``variants`` are ``(type, layout)`` in the order of their numbers; None is a unit variant."""
+    """The layout of an enum. ``variants`` are ``(type, layout)`` in the order of their numbers; None is a unit variant."""
 
     least = 4
 

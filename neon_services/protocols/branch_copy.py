@@ -14,7 +14,7 @@ _Text = Annotated[str, msgspec.Meta(max_length=10_000, pattern=r"\A[^\x00]*\Z")]
 
 
 class Rule(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What the copy gets of a column."""
+    """A masking rule, which says what the copy gets of a column."""
 
     database_name: Annotated[_Text, about("With keep, * matches any name, also in the next three.")]
     schema_name: _Text

@@ -69,7 +69,9 @@ class BrokerClient:
         self._channel: Any = None
 
     def _follow_authorities(self) -> None:
-        """With another CA file comes another channel: this one would never trust a certificate of the new authority."""
+        """Open a new channel when the CA file has changed, because the old channel would never trust a certificate of the new
+        CA.
+        """
         if not self._tls or self._ca_file is None:
             return
         try:

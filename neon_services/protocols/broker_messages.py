@@ -167,7 +167,7 @@ def typed(payload: Any) -> Any:
 
 
 def payload_of(message: Any) -> Any:
-    """What a TypedMessage carries. Raises ProtocolViolation when its type is unknown or the payload of it is missing."""
+    """Return the payload of a TypedMessage. Raises ProtocolViolation if its type is unknown or its payload is missing."""
     field = PAYLOAD_FIELDS.get(message.type)
     if field is None:
         raise ProtocolViolation(f"type {message.type} is not a type of message that can be published")

@@ -37,7 +37,7 @@ class StoredDatabase(msgspec.Struct, frozen=True):
 
 
 class StoredCatalog(msgspec.Struct, frozen=True):
-    """What is committed at one LSN, in the order of oids."""
+    """The roles and databases that are committed at one LSN, ordered by oid."""
 
     roles: list[StoredRole]
     databases: list[StoredDatabase]
@@ -84,7 +84,7 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How a change has ended. A refused one has changed nothing."""
+    """The result of a catalog change. A refused change has changed nothing."""
 
     status: int = 200  #: as in HTTP
     message: str = ""

@@ -17,7 +17,7 @@ _FORK = struct.Struct("<IIIII")
 
 @dataclass(frozen=True, slots=True)
 class CleanStop:
-    """What the next start may rely on."""
+    """The facts of a clean shutdown that the next start may rely on."""
 
     end_lsn: Lsn  #: where the log ends
     unlogged_lsn: Lsn  #: Postgres's counter that stands for the LSN in unlogged relations
@@ -30,7 +30,7 @@ class CleanStop:
 
     @classmethod
     def decode(cls, content: bytes) -> "CleanStop":
-        """Raises CorruptionError."""
+        """Parse the mark of a clean shutdown. Raises CorruptionError."""
         if len(content) < _HEADER.size or (len(content) - _HEADER.size) % _FORK.size:
             raise CorruptionError(f"the mark of a clean shutdown has {len(content)} bytes")
         end_lsn, unlogged_lsn = _HEADER.unpack_from(content)

@@ -40,7 +40,7 @@ WITH RECURSIVE part (index, type, coll) AS (
 
 
 class Mismatch(msgspec.Struct):
-    """One collation of one database."""
+    """A collation of one database whose stored version differs from the host's."""
 
     database: str
     collation: Annotated[str, about("Quoted for SQL, or default for that of the database.")]
@@ -51,7 +51,7 @@ class Mismatch(msgspec.Struct):
 
 
 class CollationReport(msgspec.Struct):
-    """Of all databases."""
+    """The collation mismatches of all databases."""
 
     mismatches: list[Mismatch] = []
     unchecked: Annotated[dict[str, str], about("Why a database could not be checked, by its name.")] = {}

@@ -24,7 +24,7 @@ class PreparedCommands:
         self.skipping = False  #: there was an error since the last Sync
 
     def answer(self, tag: int, body: bytes) -> bytes:
-        """What Postgres answers to any message but Execute. Raises ServerError."""
+        """Return the response that Postgres gives to any message except Execute. Raises ServerError."""
         try:
             if tag == PARSE:
                 return self._parse(*body.split(b"\0", 2))

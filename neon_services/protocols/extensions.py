@@ -44,7 +44,7 @@ _LIBRARY_OF_PREFIX = {"cron": "pg_cron", "hnsw": "vector", "ivfflat": "vector"}
 
 
 def check_names(names: Iterable[str]) -> None:
-    """Raises ValueError."""
+    """Raise ValueError if a name is not that of a supported extension."""
     for name in names:
         if name not in SUPPORTED:
             meant = next((known for known, one in SUPPORTED.items() if one.package == name), None)

@@ -72,7 +72,10 @@ _Amount = Annotated[int, Meta(ge=0)]
 
 
 def default_sslmode(hosts: str) -> SslMode:
-    """For an operator who has chosen none. Without TLS, the network could read the password and the data."""
+    """Return the sslmode for an operator who has chosen none: ``require``, unless all hosts are local.
+
+    Without TLS, the network could read the password and the data.
+    """
 
     def is_local(host: str) -> bool:
         try:
@@ -94,7 +97,7 @@ def name_pattern(names: list[str]) -> str:
 
 
 class Login(Struct, frozen=True, omit_defaults=True):
-    """How to reach the source."""
+    """The connection settings of the source."""
 
     host: Annotated[_Word, about("A name or an address, or several separated by commas, as in libpq.")]
     port: Annotated[int | _Word, about("One port, or one for each host.")] = 5432
@@ -105,7 +108,7 @@ class Login(Struct, frozen=True, omit_defaults=True):
     sslrootcert: Annotated[str, Meta(max_length=1 << 19), about("PEM certificates to trust, or the word system.")] = ""
 
     def addresses(self) -> list[tuple[str, int]]:
-        """Raises ValueError."""
+        """Return the distinct (host, port) pairs. Raises ValueError if a host or port is invalid."""
         hosts, ports = ([word.strip() for word in str(text).split(",")] for text in (self.host, self.port))
         # A socket directory would log in as a system user of the compute host.
         if bad := [host for host in hosts if not re.fullmatch(r"[\w.:%-]+", host, re.ASCII)]:
@@ -116,7 +119,7 @@ class Login(Struct, frozen=True, omit_defaults=True):
 
 
 class Exclusions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What logical replication leaves out. Names have no quotes, and * stands for any text."""
+    """The objects that logical replication leaves out. Names have no quotes, and * stands for any text."""
 
     schemas: list[_Word] = []
     tables: Annotated[list[_Word], about("Each as SCHEMA.TABLE. Also views and sequences.")] = []
@@ -125,7 +128,7 @@ class Exclusions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=
 
 
 class Consent(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What the operator accepts for a copy of a whole server."""
+    """The exceptions that the operator accepts for a copy of a whole server."""
 
     allow_login: Annotated[list[_Word], about("Roles that keep their passwords whatever pg_hba.conf says.")] = []
     discard_unlogged: Annotated[
@@ -146,7 +149,7 @@ class Logins(Struct, frozen=True):
 
 
 class Collation(Struct, frozen=True):
-    """One that the source uses."""
+    """A collation that the source uses."""
 
     name: str
     provider: str
@@ -155,7 +158,7 @@ class Collation(Struct, frozen=True):
 
 
 class Survey(Struct, frozen=True):
-    """What the databases of a physical source need the operator's consent for."""
+    """The findings in a physical source's databases that need the operator's consent."""
 
     unlogged: list[_Word] = []
     mismatches: list[_Text] = []  #: collations that have another version on the compute hosts
@@ -170,7 +173,7 @@ class Verify(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Comparison(Struct):
-    """Of all tables' rows with the source's."""
+    """The state of the comparison of all tables' rows with the source's."""
 
     state: Annotated[
         Literal["none", "running", "passed", "different", "failed"], about("DDL makes a passed comparison none again.")
@@ -183,7 +186,7 @@ class Comparison(Struct):
 
 
 class Origin(Struct, frozen=True):
-    """Where the first copy begins, and from where on the WAL has made it consistent."""
+    """The LSN at which the first copy begins, and the LSN from which the WAL has made it consistent."""
 
     start_lsn: int
     history: History
@@ -203,7 +206,7 @@ class SourceState(Struct, frozen=True):
 
 
 class Order(Struct, frozen=True):
-    """What a follower is to do, until it gets another order."""
+    """The task that a follower carries out until it gets another order."""
 
     task: Literal["inspect", "collate", "copy", "stream", "subscribe", "release"]
     login: Login
@@ -233,7 +236,7 @@ class Request(Struct, frozen=True):
 
 
 class Facts(Struct, frozen=True):
-    """What an inspection has found."""
+    """The results of an inspection of the source."""
 
     pg_version: int
     database: _Word
@@ -284,7 +287,7 @@ def encode_origin(origin: Origin) -> bytes:
 
 
 def decode_origin(message: bytes) -> Origin:
-    """Raises ValueError."""
+    """Parse the message that carries a first copy's origin. Raises ValueError."""
     return msgspec.json.decode(message.removeprefix(f"{ORIGIN_FILE}\0".encode()), type=Origin)
 
 

@@ -22,7 +22,7 @@ class ClearVmBits(NamedTuple):
 
 
 class NeonClearVmBits(NamedTuple):
-    """The same from a record of Neon's own resource manager."""
+    """Visibility map bits that a record of Neon's own resource manager clears."""
 
     new_heap_block: int | None
     old_heap_block: int | None
@@ -78,7 +78,7 @@ class ClogTruncate(NamedTuple):
 
 
 class XactEnd(NamedTuple):
-    """How a transaction ended. ``xid`` is the one that ended; ``record_xid`` the record's, with the record's end ``lsn``."""
+    """The end of a transaction. ``xid`` is the transaction that ended, ``record_xid`` is the record's xid, and ``lsn`` its end."""
 
     xid: int
     info: int
@@ -96,23 +96,23 @@ class XactEnd(NamedTuple):
 
 
 class Commit(XactEnd):
-    """It committed."""
+    """The commit of a transaction."""
 
 
 class Abort(XactEnd):
-    """It was rolled back."""
+    """The rollback of a transaction."""
 
 
 class CommitPrepared(XactEnd):
-    """It had been prepared, and committed."""
+    """The commit of a prepared transaction."""
 
 
 class AbortPrepared(XactEnd):
-    """It had been prepared, and was rolled back."""
+    """The rollback of a prepared transaction."""
 
 
 class Prepare(NamedTuple):
-    """It was prepared; ``data`` is the state file without its checksum."""
+    """The preparation of a transaction. ``data`` is the state file without its checksum."""
 
     xid: int
     data: bytes

@@ -25,7 +25,7 @@ class BadProtocolOption(NeonError):
 
 @dataclass(frozen=True, slots=True)
 class InterpretedProtocol:
-    """What a reader of interpreted WAL asks for; ``zstd_level`` None is no compression."""
+    """The options that a reader of interpreted WAL requests. A ``zstd_level`` of None means no compression."""
 
     format: str
     zstd_level: int | None
@@ -33,7 +33,7 @@ class InterpretedProtocol:
 
 
 def parse_protocol_options(options: Mapping[str, str]) -> InterpretedProtocol | None:
-    """What the options ask for; None is plain WAL. Raises BadProtocolOption."""
+    """Return the interpreted protocol that the options request, or None for plain WAL. Raises BadProtocolOption."""
     protocol = _parse_protocol(options["protocol"]) if "protocol" in options else None
     given = [name for name in _SHARD_OPTIONS if name in options]
     if protocol is None:

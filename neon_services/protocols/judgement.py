@@ -39,7 +39,7 @@ class NodeReport:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Where a tenant should be."""
+    """The nodes on which a tenant should be."""
 
     id: str
     name: str
@@ -61,7 +61,7 @@ class NodeRow(Struct):
 
 @dataclass(slots=True)
 class Findings:
-    """What ``neon-admin status`` and ``nodes``, ``GET /cluster`` and the alerts show."""
+    """The problems and notes that ``neon-admin status`` and ``nodes``, ``GET /cluster`` and the alerts show."""
 
     #: Nodes that are down, full or lack data, and failovers that wait. ``GET /control/v1/diagnosis`` omits these.
     of_nodes: list[Problem] = field(default_factory=list)
@@ -112,7 +112,7 @@ def _row(node: NodeReport) -> NodeRow:
 
 
 def _failure(node: NodeReport) -> tuple[Cause, str] | None:
-    """Why a node cannot do its work."""
+    """Return the cause and the message if a node cannot do its work, else None."""
     name = f"{node.kind} {node.id}"
     match node.status:
         case Down(reason=reason, code=code):
@@ -142,7 +142,7 @@ def _needed(
 
 
 def _missing(nodes: Sequence[NodeReport], tenants: Sequence[Placement]) -> Iterator[Problem]:
-    """What running nodes should have and do not."""
+    """Yield a problem for each tenant or timeline that a running node should have but lacks."""
     has = {(node.kind, node.id): node.has for node in nodes if node.has is not None and _row(node).state == "up"}
     for tenant in tenants:
         if tenant.is_settled and tenant.id not in has.get((PAGESERVER, tenant.pageserver), (tenant.id,)):

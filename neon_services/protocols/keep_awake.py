@@ -26,6 +26,9 @@ Reason = Literal[
 
 
 def known_reasons(words: Iterable[str]) -> list[Reason]:
-    """Each once, in the order above. Another release, or a compute that its superuser controls, may send other words."""
+    """Return the known reasons among the words, each once, in the order of ``Reason``.
+
+    Another release, or a compute that its superuser controls, may send other words.
+    """
     found = set(words)
     return [reason for reason in get_args(Reason) if reason in found]

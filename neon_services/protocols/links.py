@@ -49,7 +49,10 @@ class Answer(Struct):
 
 
 async def knock(host: str, port: int, greeting: bytes, timeout_s: float) -> bool | None:
-    """True when it connects and answers the greeting, if any; False when it refuses; None when nothing comes."""
+    """Probe a port.
+
+    Return True if the peer accepts and answers the greeting, if any; False if it refuses; None if it is silent.
+    """
     try:
         async with asyncio.timeout(timeout_s):
             reader, writer = await asyncio.open_connection(host, port)
@@ -87,7 +90,7 @@ class _Watched:
 
 
 class LinkWatch:
-    """Has a task only while it has an address to watch."""
+    """Watches the links to other nodes. It runs a task only while it has an address to watch."""
 
     def __init__(self) -> None:
         self._watched: dict[str, _Watched] = {}
@@ -95,7 +98,7 @@ class LinkWatch:
         self._task: asyncio.Task[None] | None = None
 
     def watch(self, addresses: Iterable[str]) -> None:
-        """To be repeated for as long as they matter."""
+        """Watch these addresses for a while. The caller repeats this call for as long as they matter."""
         for address in addresses:
             self._watched.setdefault(address, _Watched()).kept_s = _MACHINE_KEPT_S if address.startswith(MACHINE) else _KEPT_S
         if self._watched and (self._task is None or self._task.done()):

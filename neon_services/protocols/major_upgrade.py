@@ -32,7 +32,7 @@ class Target(msgspec.Struct, frozen=True):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """How a run has ended."""
+    """The result of a run."""
 
     problem: str = ""
     is_objection: bool = False  #: another attempt would fail, too
@@ -44,5 +44,5 @@ class Outcome(msgspec.Struct, frozen=True):
 
     @classmethod
     def decode(cls, content: bytes) -> "Outcome":
-        """Raises ValueError."""
+        """Parse an outcome from JSON. Raises ValueError."""
         return msgspec.json.decode(content, type=cls)

@@ -39,7 +39,7 @@ class MirrorStatus(Struct, frozen=True):
 
 
 class Down(Struct, frozen=True):
-    """In place of the status of a service that gave none."""
+    """The placeholder for the status of a service that gave none."""
 
     reason: str
     code: str = ""  #: of its refusal

@@ -18,7 +18,7 @@ ENTRY = np.dtype([("xid", "<u4"), ("number", "<u4"), ("relation", "<u4")])
 
 @dataclass(frozen=True, slots=True)
 class OpenTransactions:
-    """At one LSN."""
+    """The locks and subtransactions of the transactions that are open at one LSN."""
 
     first_xid: int = 0  #: the next full xid at the primary's last start: of earlier ones, only prepared ones can be open
     entries: np.ndarray = field(default_factory=lambda: np.empty(0, ENTRY))
@@ -28,7 +28,7 @@ class OpenTransactions:
 
     @classmethod
     def decode(cls, content: bytes) -> "OpenTransactions":
-        """Raises ProtocolViolation."""
+        """Parse the file from a basebackup. Raises ProtocolViolation."""
         if len(content) % ENTRY.itemsize != 8:
             raise ProtocolViolation(f"{OPEN_TRANSACTIONS} in the basebackup is cut off: {len(content)} bytes")
         return cls(int.from_bytes(content[:8], "little"), np.frombuffer(content, ENTRY, offset=8))

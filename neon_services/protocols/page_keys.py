@@ -45,7 +45,7 @@ def make_key(field1: int, field2: int, field3: int, field4: int, field5: int, fi
 
 
 def relation_block(tag: RelTag, block: int) -> Halves:
-    """One 8 KiB page."""
+    """Return the key of one 8 KiB page of a relation fork."""
     return make_key(0, tag.spc, tag.db, tag.rel, tag.fork, block)
 
 

@@ -38,7 +38,10 @@ _NAMES = {EXISTS: "Exists", NBLOCKS: "Nblocks", GET_PAGE: "GetPage", DB_SIZE: "D
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One request. ``body`` are the fields after the LSNs: a relation (and block), a database, or SLRU kind and segment."""
+    """A pagestream request.
+
+    ``body`` has the fields after the LSNs: a relation (and block), a database, or SLRU kind and segment.
+    """
 
     tag: int
     request_lsn: int
@@ -48,13 +51,16 @@ class Request:
 
     @property
     def name(self) -> str:
-        """What the request is called in logs."""
+        """Return the request's name for logs."""
         return _NAMES[self.tag]
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """One response; ``request`` is what a v3 server echoes (for an error without body). ``payload`` as in the protocol."""
+    """A pagestream response.
+
+    ``request`` is what a v3 server echoes (for an error without body). ``payload`` is as in the protocol.
+    """
 
     tag: int
     payload: bytes
@@ -93,7 +99,7 @@ def page_responses(requests: np.ndarray, version: int) -> tuple[npt.NDArray[np.u
 
 
 def response_prefix(request: Request, version: int) -> bytes:
-    """What comes before the payload of the answer to a request."""
+    """Return the bytes that precede the payload of the response to a request."""
     tag = _RESPONSE_TAGS[request.tag]
     if version == V2:
         return bytes([tag])

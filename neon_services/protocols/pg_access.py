@@ -17,7 +17,11 @@ SQLSTATE = "XX000"  # Neon's; 28000 would be more to the point
 
 
 class PgAccess:
-    """Who may use one port. Without keys everybody may. ``scope`` reaches all tenants; None: only tenants may come."""
+    """The access rules of one port.
+
+    Without keys, every client is admitted. A token of ``scope`` reaches all tenants; with None, only tenants' tokens are
+    accepted.
+    """
 
     def __init__(self, keys: KeyRing | None = None, scope: Scope | None = None) -> None:
         self._keys = keys

@@ -23,7 +23,7 @@ _CLEARTEXT, _MD5, _SASL, _SASL_CONTINUE, _SASL_FINAL = 3, 5, 10, 11, 12  # what 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Md5Secret:
-    """What pg_authid stores of an MD5 password, which is enough to log in."""
+    """The hash that pg_authid stores of an MD5 password, which is enough to log in."""
 
     stored: str
 

@@ -56,11 +56,11 @@ class FrameConnection(asyncio.BufferedProtocol):
         raise ProtocolViolation("unexpected untagged packet")
 
     def on_message(self, tag: int, body: memoryview) -> None:
-        """One tagged message; the view is valid until on_batch_end()."""
+        """Handle one tagged message. The view is valid until on_batch_end()."""
         raise NotImplementedError
 
     def on_batch_end(self) -> None:
-        """All whole messages of one read have been handed over: the place to flush once for many."""
+        """Handle the end of a read, after all its whole messages. A subclass can flush here once for many messages."""
 
     def on_violation(self, error: ProtocolViolation) -> None:
         """The peer broke the protocol. The default closes the connection."""
@@ -72,7 +72,7 @@ class FrameConnection(asyncio.BufferedProtocol):
     # -- asyncio.BufferedProtocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Also called for the transport that takes the place of the first one after a change to TLS."""
+        """Adopt a transport. This is also called for the transport that replaces the first one after the switch to TLS."""
         assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write")
         self.transport = transport  # type: ignore[assignment]
         self.transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)  # type: ignore[union-attr]

@@ -27,7 +27,7 @@ _QUERY, _COPY_DATA, _COPY_DONE, _COPY_FAIL, _TERMINATE, _PASSWORD = b"QdcfXp"
 
 
 class Handler(Protocol):
-    """What a service does with one connection."""
+    """A service's handler of one connection."""
 
     async def startup(self, message: pgwire.StartupMessage) -> None:
         """Accept the connection, or raise ServerError."""

@@ -67,7 +67,7 @@ class StartupMessage:
 
 
 def message(tag: bytes, body: bytes = b"") -> bytes:
-    """One tagged message."""
+    """Return a message with its tag and length."""
     return _HEADER.pack(tag, len(body) + 4) + body
 
 

@@ -19,7 +19,7 @@ _STATE_PATH = re.compile(r"pg_replslot/([a-z0-9_]+)/state")
 
 
 class Slot(NamedTuple):
-    """What matters of a slot here."""
+    """The fields of a replication slot that are needed here."""
 
     name: str
     is_logical: bool

@@ -57,7 +57,7 @@ class InterpretedWal:
 
 @dataclass(frozen=True, slots=True)
 class Keepalive:
-    """Nothing new: where the sender's WAL ends, and whether it wants a status at once."""
+    """A walsender's keepalive, which says where its WAL ends and whether it wants a status at once."""
 
     wal_end_lsn: Lsn
     send_time_us: int
@@ -112,7 +112,7 @@ def _exact(body: memoryview | bytes, layout: struct.Struct, what: str) -> tuple:
 
 
 def parse_sender_message(body: memoryview | bytes) -> SenderMessage:
-    """What a walsender sent. XLogData keeps a view of ``body``."""
+    """Parse a walsender's message. XLogData keeps a view of ``body``."""
     tag = bytes(body[:1])
     if tag == b"w":
         if len(body) < _XLOG_DATA.size:
@@ -126,7 +126,7 @@ def parse_sender_message(body: memoryview | bytes) -> SenderMessage:
 
 
 def parse_receiver_message(body: memoryview | bytes) -> ReceiverMessage:
-    """What a walreceiver, a replica or a pageserver sent."""
+    """Parse a message of a walreceiver, a replica or a pageserver."""
     tag = bytes(body[:1])
     if tag == b"r":
         _, write_lsn, flush_lsn, apply_lsn, reply_time_us, reply = _exact(body, _STANDBY_STATUS, "standby status")

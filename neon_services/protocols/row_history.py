@@ -72,12 +72,15 @@ class Order(Struct):
     confirm: bool = False  #: the user accepts the doubts about an undo
 
     def moment_at(self, lsn: int) -> Moment:
-        """For a listed period, whose stretches continue each other: the timeline that has the record which begins there."""
+        """Return the LSN with the timeline that has the record which begins there.
+
+        This is for a listed period, whose stretches continue each other.
+        """
         return Moment(next((one.timeline for one in self.stretches if lsn < one.end), self.after.timeline), lsn)
 
     @property
     def subject(self) -> str:
-        """What an undo takes back."""
+        """Describe in words what an undo reverts."""
         return f"transaction {self.xid}" if self.xid else f"{len(self.commits)} transactions" if self.commits else "a period"
 
 
@@ -157,5 +160,5 @@ class Status(Struct, omit_defaults=True):
 
 
 def transaction_id(xid: int, commit: Moment) -> str:
-    """After a restore, an xid and an LSN can each occur twice in a branch's history."""
+    """Return a unique ID of a transaction. After a restore, an xid and an LSN can each occur twice in a branch's history."""
     return f"{xid}-{commit.timeline[:6]}-{commit.lsn:x}"

@@ -42,7 +42,7 @@ APPEND_RESPONSE_BYTES = _APPEND_RESPONSE.size
 
 
 class TermLsn(NamedTuple):
-    """From ``lsn`` on, WAL was written by the leader of ``term``."""
+    """An entry of a term history: from ``lsn`` on, WAL was written by the leader of ``term``."""
 
     term: int
     lsn: Lsn
@@ -62,7 +62,10 @@ class SafekeeperId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class MembershipConfiguration:
-    """Who votes. Generation 0 means "none": a timeline from before generations. Joint while ``new_members`` is not None."""
+    """The safekeepers that vote.
+
+    Generation 0 means "none": a timeline from before generations. The configuration is joint while ``new_members`` is not None.
+    """
 
     generation: int = 0
     members: tuple[SafekeeperId, ...] = ()
@@ -208,7 +211,7 @@ def pack_append_header(generation: int, term: int, begin_lsn: int, end_lsn: int,
 
 @dataclass(frozen=True, slots=True)
 class AcceptorGreeting:
-    """Who I am, the newest configuration I know, the highest term I promised."""
+    """An acceptor's greeting: its ID, the newest configuration that it knows, and the highest term that it has promised."""
 
     node_id: int
     mconf: MembershipConfiguration
@@ -247,7 +250,7 @@ NO_STANDBY_FEEDBACK = HotStandbyFeedback()
 
 @dataclass(slots=True)
 class AppendResponse:
-    """What is durable here. ``commit_lsn`` is the persisted one; flush and commit are 0 when the term is refused."""
+    """An acceptor's durable positions. ``commit_lsn`` is the persisted one. Both LSNs are 0 when the term is refused."""
 
     generation: int
     term: int
@@ -375,7 +378,7 @@ def parse_append_request(body: memoryview | bytes) -> AppendRequest:
 
 
 def parse_proposer_message(body: memoryview | bytes) -> ProposerMessage:
-    """What a proposer sent. Raises ProtocolViolation."""
+    """Parse a proposer's message. Raises ProtocolViolation."""
     if not body:
         raise ProtocolViolation("empty message from the proposer")
     tag = body[0]
@@ -406,7 +409,7 @@ def parse_append_response(body: memoryview | bytes) -> AppendResponse:
 
 
 def parse_acceptor_message(body: memoryview | bytes) -> AcceptorMessage:
-    """What an acceptor sent. Raises ProtocolViolation."""
+    """Parse an acceptor's message. Raises ProtocolViolation."""
     if not body:
         raise ProtocolViolation("empty message from the acceptor")
     tag = body[0]

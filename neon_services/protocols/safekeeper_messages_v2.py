@@ -40,7 +40,7 @@ _APPEND_RESPONSE = struct.Struct("<QQQQqQQ")
 
 
 def parse_proposer_message(body: memoryview | bytes) -> ProposerMessage:
-    """What a proposer sent; an AppendRequest's WAL views ``body``. Raises ProtocolViolation."""
+    """Parse a proposer's message. An AppendRequest's WAL is a view of ``body``. Raises ProtocolViolation."""
     if len(body) < 8:
         raise ProtocolViolation(f"the proposer's message is truncated at {len(body)} bytes")
     (tag,) = _U64.unpack_from(body)

@@ -51,7 +51,7 @@ def prepare_password(password: str) -> bytes:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Keys:
-    """As good as the password, for the verifier that they belong to."""
+    """The client and server keys of a password. For their verifier, they are as good as the password."""
 
     client: bytes
     server: bytes
@@ -65,7 +65,7 @@ class Keys:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Verifier:
-    """What pg_authid stores of a password."""
+    """The SCRAM verifier that pg_authid stores of a password."""
 
     iterations: int
     salt: bytes
@@ -74,7 +74,7 @@ class Verifier:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises ValueError."""
+        """Parse a verifier in the format of pg_authid. Raises ValueError."""
         found = re.fullmatch(r"SCRAM-SHA-256\$(\d{1,10}):([^$]+)\$([^:]+):(.+)", text)
         if found is None:
             raise ValueError("not a SCRAM verifier")
@@ -82,11 +82,11 @@ class Verifier:
 
     @classmethod
     def mock(cls, salt: bytes) -> Self:
-        """One that no password fits."""
+        """Return a verifier that no password matches."""
         return cls(4096, salt, os.urandom(32), os.urandom(32))
 
     def keys_of(self, password: str) -> Keys | None:
-        """None for a wrong password. Takes milliseconds of processor time."""
+        """Return the password's keys, or None if the password is wrong. This takes milliseconds of CPU time."""
         keys = Keys.of(password, self.salt, min(max(self.iterations, 1), _MAX_ITERATIONS))
         return keys if hmac.compare_digest(hashlib.sha256(keys.client).digest(), self.stored_key) else None
 
@@ -95,7 +95,7 @@ class Verifier:
 
 
 class ScramServer:
-    """One exchange: offer ``mechanisms``, send what ``challenge`` returns, then ``check`` the proof."""
+    """The server's side of one exchange: offer ``mechanisms``, send what ``challenge`` returns, then ``check`` the proof."""
 
     def __init__(self, verifier: Verifier, binding: bytes | None) -> None:
         """``binding``: the hash of the TLS certificate that the client has seen, if there is one."""
@@ -146,7 +146,9 @@ def keys_of_exchange(verifier: Verifier, first: bytes, challenge: bytes, final: 
 
 
 class ScramClient:
-    """One exchange: send ``first``, then what ``answer`` returns, then ``check`` what the server says last."""
+    """The client's side of one exchange: send ``first``, then what ``answer`` returns, then ``check`` the server's last
+    message.
+    """
 
     def __init__(self, password: "str | Keys", *, user: str = "", nonce: str | None = None) -> None:
         self._password = password

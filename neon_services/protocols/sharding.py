@@ -42,7 +42,7 @@ class ShardIdentity:
 
     @classmethod
     def checked(cls, number: int, count: int, stripe_size: int) -> "ShardIdentity":
-        """Raises ValueError that says what does not fit."""
+        """Return a validated identity. Raises ValueError that names the invalid argument."""
         if not 0 <= count <= SHARDS_MAX:
             raise ValueError(f"shard_count must be from 0 to {SHARDS_MAX}, not {count}")
         if not 0 <= number < max(count, 1):
@@ -53,16 +53,16 @@ class ShardIdentity:
 
     @property
     def is_zero(self) -> bool:
-        """Whether it is the shard that keeps sizes, directories and all that is no page."""
+        """Return whether this is the shard that keeps sizes, directories and all other values that are not pages."""
         return self.number == 0
 
     @property
     def is_only_one(self) -> bool:
-        """Whether it holds everything."""
+        """Return whether this is the tenant's only shard."""
         return self.count < 2
 
     def holds_blocks(self, rel: U32Array, fork: npt.NDArray[np.uint8], block: U32Array) -> npt.NDArray[np.bool_]:
-        """For columns of relation pages: which of them this shard holds."""
+        """Return a mask of the relation pages, given as columns, that this shard holds."""
         if self.is_only_one:
             return np.ones(len(rel), bool)
         mixed = hash_combine(murmurhash32(rel), murmurhash32(block // np.uint32(self.stripe_size)))

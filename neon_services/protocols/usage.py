@@ -48,7 +48,7 @@ class Counters(Struct, frozen=True, omit_defaults=True):
 
 
 class Meter(Struct, frozen=True):
-    """All that one source has counted for a branch. A source that starts again from 0 uses a new meter ID."""
+    """The totals that one source has counted for a branch. A source that starts again from 0 uses a new meter ID."""
 
     project: _Id
     branch: _Id
@@ -95,7 +95,7 @@ class Sample(Struct):
 
 
 class Samples(Struct):
-    """Oldest first."""
+    """A series of samples, oldest first."""
 
     interval_seconds: Count
     samples: list[Sample]
@@ -109,7 +109,7 @@ class LogPage(Struct):
 
 
 class TimelineUsage(Struct, frozen=True):
-    """One timeline on its pageserver."""
+    """The usage of one timeline on its pageserver."""
 
     start_lsn: int  #: where its own WAL begins
     cutoff_lsn: int  #: where its retained WAL begins

@@ -14,7 +14,7 @@ from neon_services.ground.ids import TenantTimelineId
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """One message on its way: its type, its timeline when it names one, and its payload, encoded."""
+    """A message in transit: its type, its timeline if it names one, and its encoded payload."""
 
     type: int
     ttid: TenantTimelineId | None
@@ -35,7 +35,7 @@ class Channel:
 
     @property
     def capacity(self) -> int:
-        """How many messages the ring holds."""
+        """Return how many messages the ring holds."""
         return self._mask + 1
 
     def publish(self, message: Published) -> None:
@@ -80,7 +80,7 @@ class Receiver:
 
 
 class Hub:
-    """One channel for everything, and one per timeline or safekeeper ID while it has a subscriber."""
+    """Routes messages through one channel for everything, and one for each timeline or safekeeper ID that has a subscriber."""
 
     def __init__(self, timeline_capacity: int, all_capacity: int) -> None:
         self._timeline_capacity = timeline_capacity

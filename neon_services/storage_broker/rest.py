@@ -61,7 +61,7 @@ def _ids(ttid: TenantTimelineId) -> dict[str, str]:
 
 
 class _Wanted:
-    """Which timelines a request is about. Raises ApiError 400."""
+    """The filter of timelines in a request's query. Raises ApiError 400."""
 
     def __init__(self, query: Any) -> None:
         try:

@@ -28,7 +28,7 @@ ALPN = ("h2", "http/1.1")
 
 @dataclass(frozen=True)
 class BrokerConfig:
-    """What the command line says. ``host`` None: no port in the clear; ``https``: the address with TLS."""
+    """The broker's command-line options. With ``host`` None there is no plaintext port. ``https`` is the address with TLS."""
 
     host: str | None
     port: int
@@ -52,7 +52,7 @@ class BrokerServer:
     """Starts and stops everything; keeps no state beyond the open connections and the messages of the last minute."""
 
     def __init__(self, config: BrokerConfig) -> None:
-        """Raises ConfigError when TLS is wanted and the certificate is not usable."""
+        """Create the server. Raises ConfigError if TLS is configured and the certificate is not usable."""
         self._config = config
         self._tls = None if config.https is None else ServerTls(config.ssl_key_file, config.ssl_cert_file, alpn=ALPN)
         path = config.auth_public_key_path

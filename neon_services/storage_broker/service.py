@@ -41,7 +41,7 @@ class BrokerService:
     """Serves publishers and subscribers. ``handler()`` is what a gRPC server registers."""
 
     def __init__(self, hub: Hub, keys: KeyRing | None = None) -> None:
-        """Without ``keys`` nobody is asked for a token."""
+        """Create the service. Without ``keys``, clients need no authentication."""
         self._hub = hub
         self._keys = keys
         #: What every safekeeper said last, for people who ask.
@@ -207,7 +207,7 @@ class BrokerService:
             self._hub.unsubscribe(ttid, receiver)
 
     def take_lost(self, ttid: TenantTimelineId | int | None, receiver: Receiver) -> int:
-        """How many messages the receiver lost since the last call; they are counted, and warned of at most once a second."""
+        """Return how many messages the receiver has lost since the last call. Count them, and warn at most once a second."""
         lost, receiver.lost = receiver.lost, 0
         if lost:
             self._count_lost(ttid, lost)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """One damaged or missing object, and what is lost with it, in words."""
+    """A corrupt or missing object, with a description of the data that is lost with it."""
 
     key: str
     what: str
@@ -14,7 +14,7 @@ class Damage:
 
 @dataclass(slots=True)
 class Findings:
-    """Of one part of the bucket."""
+    """The results of checking one part of the bucket."""
 
     objects: int = 0
     bytes: int = 0

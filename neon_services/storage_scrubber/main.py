@@ -67,7 +67,7 @@ class _Run:
     with_objects: set[TenantTimelineId] = field(default_factory=set)
 
     async def pages(self, remote: RemoteStorage) -> None:
-        """Everything of pageservers."""
+        """Check all objects of the pageservers."""
         shards = _parsed(TenantShardId.parse, await remote.list_directories("tenants/"))
         tenants = {shard.tenant_id for shard in shards if self.tenant in (None, shard.tenant_id)}
         if not tenants:
@@ -96,7 +96,7 @@ class _Run:
             print(f"  --delete-unnamed deletes {len(free)} of them ({_size(sum(stored.size for stored in free))})")
 
     async def wal(self, remote: RemoteStorage, *, pages_are_known: bool) -> None:
-        """Everything of safekeepers."""
+        """Check all objects of the safekeepers."""
         tenants = [id_ for id_ in _parsed(TenantId.parse, await remote.list_directories("")) if self.tenant in (None, id_)]
         if not tenants:
             raise ConfigError("--wal: found no safekeeper data, or none of this tenant: check the bucket and prefix")
@@ -119,7 +119,7 @@ class _Run:
 
 
 def _parsed(parse: Callable[[str], T], names: Iterable[str]) -> list[T]:
-    """Those that are ids."""
+    """Return the parsed IDs, skipping the names that are not IDs."""
     found = []
     for name in names:
         with contextlib.suppress(ValueError):  # not ours

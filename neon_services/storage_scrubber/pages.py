@@ -26,7 +26,7 @@ _PARALLEL_LAYERS = 8
 
 @dataclass(slots=True)
 class ShardFindings(Findings):
-    """Of one tenant shard; ``indexes`` are those that can be read."""
+    """The results of checking one tenant shard. ``indexes`` has the indexes that can be read."""
 
     indexes: dict[TimelineId, IndexPart] = field(default_factory=dict)
     timelines: set[TimelineId] = field(default_factory=set)  #: all that have an object, if only the mark of their deletion
@@ -65,7 +65,10 @@ async def check_shard(remote: RemoteStorage, shard: TenantShardId) -> ShardFindi
 async def _newest_index(
     remote: RemoteStorage, shard: TenantShardId, timeline_id: TimelineId
 ) -> tuple[LayerOwner, IndexPart] | None:
-    """As the next attachment would read it; None: the timeline is deleted. Raises CorruptionError, ObjectNotFound."""
+    """Return the index that the next attachment would read, with its reader, or None if the timeline is deleted.
+
+    Raises CorruptionError, ObjectNotFound.
+    """
     written = await written_generations(remote, shard, timeline_id)
     if not written:
         raise ObjectNotFound(f"timeline {shard}/{timeline_id} has no index")

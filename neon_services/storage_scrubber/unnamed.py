@@ -41,7 +41,7 @@ class Unnamed:
 
 @dataclass(slots=True)
 class _Timeline:
-    """What a list has of one timeline in one shard."""
+    """The listed objects of one timeline in one shard."""
 
     indexes: list[tuple[int, str]] = field(default_factory=list)  # generation and key
     layers: list[tuple[int, StoredObject]] = field(default_factory=list)
@@ -51,7 +51,7 @@ class _Timeline:
 async def find_unnamed(
     remote: RemoteStorage, tenant: TenantId, shards: Iterable[TenantShardId], grace_s: float
 ) -> list[Unnamed]:
-    """All unnamed layers of a tenant, of which these are all shards in the bucket. Raises RemoteStorageError."""
+    """Return a tenant's orphaned layers. ``shards`` must be all of its shards in the bucket. Raises RemoteStorageError."""
     found = {shard: _by_timeline(shard, await remote.list_objects(timelines_prefix(shard))) for shard in shards}
     named: set[str] = set()
     unreadable: set[TimelineId] = set()

@@ -136,7 +136,7 @@ class _Check:
 
 
 async def _feed(scanner: WalScanner, content: bytes) -> str | None:
-    """What is wrong with WAL that follows."""
+    """Feed the next WAL to the scanner, and return its error message, or None if the WAL is valid."""
     try:
         await asyncio.to_thread(scanner.feed, content)
         return None

@@ -57,7 +57,7 @@ def encrypt(key: DataKey, name: str, pieces: Iterable[bytes]) -> Iterator[bytes]
 
 
 def key_id_of(name: str, stored: bytes) -> str:
-    """Of the chunk that these bytes begin with. Raises NotAuthentic."""
+    """Return the key ID in the header of the chunk that these bytes begin with. Raises NotAuthentic."""
     if len(stored) < _OVERHEAD or not stored.startswith(MAGIC):
         raise NotAuthentic(name, "it has no valid header")
     return str(_HEADER.unpack_from(stored)[2].hex())

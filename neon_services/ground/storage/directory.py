@@ -137,7 +137,7 @@ class LocalFsStorage(Threaded):
         await self._delete(remove)
 
     def _remove_empty(self, directory: Path) -> None:
-        """As in S3, a prefix ends with its last object."""
+        """Remove a directory and its parents while they are empty, because in S3 a prefix ends with its last object."""
         while directory != self._root:
             try:
                 directory.rmdir()

@@ -27,7 +27,7 @@ _SAMPLES = 8
 
 
 def owner_of(key: str) -> str:
-    """Whose data key encrypts an object."""
+    """Return the tenant whose data key encrypts an object, or ``CLUSTER``."""
     return found[1] if (found := _TENANT.match(key)) else CLUSTER
 
 
@@ -82,7 +82,7 @@ class EncryptedStorage(RemoteStorage):
         return data_key
 
     async def mark(self) -> None:
-        """Have the marker that keeps plain writers out."""
+        """Ensure that the prefix has the marker that keeps unencrypted writers out."""
         if not await self._has_marker():
             await self.inner.put(marker.KEY, marker.ENCRYPTED)
         self._is_marked = True

@@ -15,7 +15,7 @@ class Filling(msgspec.Struct, frozen=True):
 
 
 async def read_filling(storage: RemoteStorage) -> Filling | None:
-    """Raises RemoteStorageError, CorruptionError."""
+    """Return the prefix's filling object, or None if it has none. Raises RemoteStorageError, CorruptionError."""
     try:
         return msgspec.json.decode(await storage.get(KEY), type=Filling)
     except ObjectNotFound:

@@ -14,7 +14,7 @@ from neon_services.ground.errors import NeonError
 
 
 class ObjectNotFound(NeonError):
-    """There is no object under this key."""
+    """No object exists under the requested key."""
 
 
 class RemoteStorageError(NeonError):
@@ -22,12 +22,12 @@ class RemoteStorageError(NeonError):
 
 
 class ObjectDiffers(NeonError):
-    """Another object is under this key, and it must not be replaced."""
+    """A different object exists under the key, and must not be replaced."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class StoredObject:
-    """What a list says about one object."""
+    """One object's entry in a listing."""
 
     key: str
     size: int
@@ -88,14 +88,17 @@ class RemoteStorage(ABC):
 
     @abstractmethod
     async def list_objects(self, prefix: str) -> list[StoredObject]:
-        """All objects whose keys start with the prefix, in the order of their keys."""
+        """Return all objects whose keys start with the prefix, ordered by key."""
 
     async def list_keys(self, prefix: str) -> list[str]:
         """The keys of these objects."""
         return [found.key for found in await self.list_objects(prefix)]
 
     async def list_keys_after(self, prefix: str, after: str) -> list[str]:
-        """Those that sort after a key. A versioned bucket then need not scan the delete markers before that key."""
+        """Return the keys with the prefix that sort after ``after``.
+
+        A versioned bucket then need not scan the delete markers before that key.
+        """
         return [key for key in await self.list_keys(prefix) if key > after]
 
     @abstractmethod

@@ -43,7 +43,7 @@ class DataKey:
 
 
 class Keyring:
-    """All methods raise RemoteStorageError, of which KeyUnavailable is one."""
+    """Loads and caches the data keys. All methods raise RemoteStorageError, including its subclass KeyUnavailable."""
 
     def __init__(self, storage: RemoteStorage, roots: RootKeys) -> None:
         self.storage, self.roots = storage, roots

@@ -17,7 +17,10 @@ LOOK_LASTS_S = 10.0
 
 
 class PlainGuard:
-    """For threads. ``read`` gets an object, and raises ObjectNotFound."""
+    """Checks the encryption marker for an unencrypted storage, in threads.
+
+    ``read`` fetches an object, and raises ObjectNotFound.
+    """
 
     def __init__(self, read: Callable[[str], bytes]) -> None:
         self._read = read
@@ -25,12 +28,12 @@ class PlainGuard:
         self._looked_s = -math.inf
 
     def before_read(self) -> None:
-        """Raises RemoteStorageError."""
+        """Raise RemoteStorageError if the prefix is encrypted."""
         if self._looked_s == -math.inf or self._found not in (None, MIGRATED):
             self._look()
 
     def around_write(self) -> None:
-        """Raises RemoteStorageError."""
+        """Raise RemoteStorageError if the prefix is encrypted, or is read-only because the cluster moves to an encrypted one."""
         if self._found is not None or time.monotonic() >= self._looked_s + LOOK_LASTS_S:
             self._look()
         if self._found is not None:

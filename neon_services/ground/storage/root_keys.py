@@ -44,7 +44,7 @@ class RootKeys:
         return cls(f"the command {command!r}", lambda: _output_of(command))
 
     async def get(self) -> dict[str, bytes]:
-        """By fingerprint. Raises KeyUnavailable."""
+        """Return the root keys by fingerprint. Raises KeyUnavailable."""
         async with self._reading:
             now = time.monotonic()
             if not self._keys or now >= self._read_at + CACHED_S:

@@ -269,7 +269,7 @@ def _parse_timestamp(text: str) -> datetime:
 
 
 def _add_content_md5(params: dict[str, Any], **_: Any) -> None:
-    """In place of botocore's CRC32: some stores know no such checksum, and R2 refuses two at once."""
+    """Send Content-MD5 in place of botocore's CRC32. Some stores know no such checksum, and R2 refuses two at once."""
     params["context"]["checksum"] = {}
     body = io.BytesIO(params["body"]) if isinstance(params["body"], bytes | bytearray) else params["body"]
     start, digest = body.tell(), hashlib.md5(usedforsecurity=False)

@@ -33,7 +33,10 @@ class RangeReader:
         )
 
     def read(self, key: str, start: int, end: int) -> bytes | None:
-        """None: ask the client. Raises the errors of the provider of credentials."""
+        """Return a range of an object, or None if the caller must use the full client.
+
+        Raises the errors of the credentials provider.
+        """
         if time.monotonic() < self._paused_until or (credentials := self._session.get_credentials()) is None:
             return None
         request = AWSRequest("GET", self._url + quote(key), {"Range": f"bytes={start}-{end - 1}"})

@@ -27,7 +27,7 @@ class Threaded(RemoteStorage):
         self._guard: PlainGuard | None = None
 
     def refuse_encrypted_prefix(self) -> None:
-        """From now on, obey the marker of encryption."""
+        """Make all later calls obey the prefix's encryption marker."""
         self._guard = PlainGuard(self._load)
 
     @abstractmethod
