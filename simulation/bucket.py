@@ -20,7 +20,7 @@ from simulation.loop import EPOCH_S, Clock, SimulatedLoop
 
 @dataclass(slots=True)
 class BucketFaults:
-    """How often what goes wrong."""
+    """The bucket's fault rates and delays."""
 
     failure: float = 0.0  #: of a request
     hang: float = 0.0  #: a request takes up to a minute
@@ -52,12 +52,12 @@ class Bucket:
             self.deletions += self.objects.pop(key, None) is not None
 
     def listed(self, prefix: str) -> list[StoredObject]:
-        """What a list says."""
+        """Return the listing of a prefix."""
         keys = sorted(key for key in self.objects if key.startswith(prefix))
         return [StoredObject(key, len(self.objects[key]), EPOCH_S + self._stored_s[key]) for key in keys]
 
     def delay(self) -> float:
-        """How long a request takes to take effect."""
+        """Draw how many seconds a request takes to take effect."""
         low, high = self.faults.delay_s
         if self.random.random() < self.faults.hang:
             return self.random.uniform(1, 60)
@@ -179,7 +179,7 @@ class BucketClient(RemoteStorage):
             raise RemoteStorageError(str(error)) from None
 
     async def check_cluster(self) -> None:
-        """Nobody else takes it over."""
+        """Do nothing, because the simulated cluster is never recovered on other hosts."""
 
     async def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because this client holds no connections."""

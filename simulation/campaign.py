@@ -21,7 +21,7 @@ HASH_SEED = "0"  #: Python's own: sets of texts have an order that depends on it
 
 @dataclass(frozen=True)
 class Subject:
-    """What is simulated."""
+    """A simulation that a campaign can run."""
 
     command: str  #: replays a seed, which follows it
     run: Callable[[int, Callable[[str], None] | None], Any]  #: one schedule with a trace; what it did
@@ -68,7 +68,7 @@ CONSENSUS = Subject("python -m simulation", _run_consensus, Stats, _REQUIRED)
 
 @dataclass(slots=True)
 class Outcome:
-    """What a set of schedules did."""
+    """The combined results of a set of schedules."""
 
     subject: Subject = CONSENSUS
     schedules: int = 0
@@ -96,7 +96,9 @@ class Outcome:
                 self.happened[each.name] += 1
 
     def too_little(self) -> list[str]:
-        """What happened less often than chance explains: more than four standard errors below the required share."""
+        """Describe each event that happened less often than chance explains: more than four standard errors below the required
+        share.
+        """
         return [
             f"{name} in {self.happened[name]} of {self.schedules} schedules, {share:.0%} were expected"
             for name, share in self.subject.required.items()
@@ -104,7 +106,7 @@ class Outcome:
         ]
 
     def table(self) -> str:
-        """For people: what happened."""
+        """Return a human-readable table of what happened."""
         lines = [f"{'':20} {'total':>12} {'in schedules':>14} {'share':>7} {'required':>9}"]
         for each in fields(self.subject.stats):
             share = self.happened[each.name] / max(self.schedules, 1)
@@ -138,12 +140,12 @@ def worker_pool(processes: int) -> ProcessPoolExecutor:
 
 
 def _quiet() -> None:
-    """What the storage logs of failing disks is of no interest a thousand times."""
+    """Silence the services' logs, which would report failing disks thousands of times."""
     logging.getLogger("neon_services").setLevel(logging.CRITICAL)
 
 
 def default_processes() -> int:
-    """As many as there are processors."""
+    """Return the number of processors."""
     return os.cpu_count() or 1
 
 

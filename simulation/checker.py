@@ -28,7 +28,7 @@ class InvariantViolation(AssertionError):
 
 
 class Checker:
-    """All invariants of one world."""
+    """Checks all invariants of one world."""
 
     def __init__(self, world: "World") -> None:
         self.world = world
@@ -62,7 +62,7 @@ class Checker:
     # -- acceptors
 
     def effect(self, node: "SimulatedSafekeeper", effect: Effect) -> None:
-        """Before an effect is carried out."""
+        """Check an effect before it is carried out."""
         if type(effect) is TruncateWal:
             commit_lsn = max(node.acceptor.commit_lsn, node.storage.state.commit_lsn)
             text = "%s cuts its log at %d, below its commit_lsn %d"
@@ -88,13 +88,13 @@ class Checker:
                     self.require(known == entry.lsn, "one start per term", text, node, entry.term, entry.lsn, known)
 
     def carried_out(self, node: "SimulatedSafekeeper", effect: Effect) -> None:
-        """After an effect was carried out."""
+        """Check an effect after it was carried out."""
         if type(effect) is TruncateWal and (stale := node.storage.stale_bytes_behind(effect.lsn)) is not None:
             text = "%s has cut its log at %d, but a loss of power may leave old bytes at %d"
             self.fail("nothing behind the end", text, node, effect.lsn, stale)
 
     def acceptor(self, node: "SimulatedSafekeeper") -> None:
-        """After every step of a safekeeper."""
+        """Check a safekeeper after each of its steps."""
         acceptor = node.acceptor
         term, commit_lsn, flush_lsn = acceptor.state.term, acceptor.commit_lsn, acceptor.flush_lsn
         if term == node.seen_term and commit_lsn == node.seen_commit and flush_lsn == node.seen_flush:
@@ -146,7 +146,7 @@ class Checker:
         self._log_matches(node)
 
     def _holds_durably(self, node: "SimulatedSafekeeper", begin: Lsn, end: Lsn) -> None:
-        """What a safekeeper calls flushed survives any loss of power."""
+        """Check that the WAL which a safekeeper reports as flushed survives any power loss."""
         if end > begin:
             sure = node.storage.durable_bytes(begin, end)
             text = "%s says that WAL is flushed up to %d, but a loss of power may leave it at %d"
@@ -330,7 +330,7 @@ class Checker:
         self.require(lsn <= self.committed_lsn or not lsn, "commit is true", text, lsn)
 
     def final(self) -> None:
-        """After everything has healed: all nodes hold the same log, and it begins with the committed one."""
+        """Check, after all faults have healed, that all nodes hold the same log, and that it begins with the committed log."""
         for node in self.world.addresses():
             holds = node.acceptor.flush_lsn >= self.committed_lsn
             self.require(holds, "committed bytes are kept", "%s lacks committed WAL in the end", node)

@@ -53,7 +53,7 @@ class _Job(Future[None]):
 
 
 class _NewFile(io.RawIOBase):
-    """What ``SimulatedDisk.create`` buffers writes for."""
+    """The raw file under the write buffer that ``SimulatedDisk.create`` returns."""
 
     def __init__(self, disk: "SimulatedDisk", descriptor: int) -> None:
         self._disk = disk
@@ -95,7 +95,7 @@ class SimulatedDisk(Disk):
         self._directories: dict[Path, SimulatedDirectory] = {}
 
     def _before(self, operation: str) -> None:
-        """Before anything changes: the process may die here."""
+        """Count an operation, and possibly kill the process, before the operation changes anything."""
         faults = self.faults
         if self.dead:
             raise ProcessDied

@@ -31,7 +31,7 @@ def _zeros(count: int) -> bytes:
 
 @dataclass(slots=True)
 class DiskFaults:
-    """How often what goes wrong. One per node; changed while the schedule runs."""
+    """The fault rates of one node's disk. They change while the schedule runs."""
 
     rng: random.Random
     power_loss: float = 0.0
@@ -48,7 +48,6 @@ class DiskFaults:
     torn: int = 0
 
     def stop_faults(self) -> None:
-        """Nothing goes wrong any more."""
         self.power_loss = self.sync_failure = self.short_write = 0.0
         self.full = False
 
@@ -66,12 +65,12 @@ class SimulatedFile:
         self.size = self.durable_size = 0
 
     def read(self, offset: int, count: int) -> bytes:
-        """From the cache."""
+        """Read bytes from the page cache."""
         count = min(count, self.size - offset)
         return _read(self.cache, offset, count) if count > 0 else b""
 
     def read_durable(self, offset: int, count: int) -> bytes:
-        """What is surely there after a loss of power, up to the first byte that may be another then."""
+        """Return the bytes that are certain to survive a power loss, up to the first byte that might then differ."""
         if count <= 0:
             return b""
         durable = _read(self.durable, offset, count)
@@ -83,7 +82,7 @@ class SimulatedFile:
         return durable[: max(0, min(self.durable_size, self.size) - offset)]
 
     def write(self, data: bytes | memoryview, offset: int) -> None:
-        """Into the cache."""
+        """Write bytes into the page cache."""
         end = offset + len(data)
         first, last = offset // SECTOR, (end - 1) // SECTOR
         if len(data) > 4096 and not data[0] and not data[-1] and data == _zeros(len(data)):
@@ -229,13 +228,13 @@ def _apply(entries: dict[str, Any], change: _Change) -> None:
 
 
 class SimulatedFileSystem:
-    """What outlives a process: the tree of directories and files."""
+    """The tree of directories and files, which survives a process."""
 
     def __init__(self) -> None:
         self.root = SimulatedDirectory()
 
     def lose_power(self, faults: DiskFaults) -> None:
-        """Of what was not synced, keep some."""
+        """Simulate a power loss, which keeps only some of the unsynced changes."""
         faults.torn += self.root.lose_power(faults.rng)
 
     def sync_filesystem(self) -> None:
@@ -251,7 +250,7 @@ class SimulatedFileSystem:
                     entry.sync()
 
     def find(self, path: Path, *, durable: bool = False) -> SimulatedFile | SimulatedDirectory | None:
-        """What is at a path, now or with none of the changes that are not durable."""
+        """Return the file or directory at a path, or None. With ``durable``, ignore the changes that are not yet durable."""
         found: SimulatedFile | SimulatedDirectory | None = self.root
         for part in path.parts:
             if not isinstance(found, SimulatedDirectory):

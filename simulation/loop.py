@@ -128,7 +128,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             self._append(handle)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Nothing to do: it is dropped when it is due."""
+        """Do nothing, because a cancelled timer is dropped when it is due."""
 
     def create_future(self) -> "asyncio.Future[Any]":
         return asyncio.Future(loop=self)
@@ -146,7 +146,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     # -- running
 
     def _run_ready(self) -> None:
-        """One round: all that is ready now, and not what becomes ready by it."""
+        """Run the callbacks that are ready now, but not those that they make ready."""
         if self._clock.loop is not self:
             self._clock.loop = self
             asyncio._set_running_loop(self)
@@ -174,7 +174,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return answer
 
     def thread_delay(self) -> float:
-        """How long a call in a thread takes."""
+        """Draw how many seconds a call in a thread takes."""
         low, high = self.thread_delay_s
         return self._random.uniform(low, high) * (20 if self._random.random() < _SLOW else 1)
 

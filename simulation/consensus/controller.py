@@ -32,7 +32,7 @@ LATE_ANSWERS = 0.3
 
 
 class SimulatedController:
-    """One store, and at most one process at a time."""
+    """A controller with one store of the membership, and at most one process at a time."""
 
     #: The algorithm; planted bugs replace it.
     algorithm: type[Migration] = Migration
@@ -63,7 +63,7 @@ class SimulatedController:
             self.process = None
 
     def finish(self) -> None:
-        """Only go on with a change that was begun, or with telling everybody of the last one."""
+        """Start no new change: only finish a change that was begun, or tell all nodes of the last one."""
         if self.process is None:
             self._start(self.algorithm(self._shuffled).change(self.stored))
 

@@ -56,7 +56,7 @@ class _Wires:
             assert self._compiled.lane_loop_attach(self._loop, ctypes.addressof(lane)) == 0
 
     def detach(self, lanes: list[CLane]) -> list[bytes]:
-        """What each of them wrote."""
+        """Detach the lanes from the C loop, and return the bytes that each lane wrote."""
         written = []
         for lane, (_, end) in zip(lanes, self._pairs, strict=False):
             self._compiled.lane_loop_detach(self._loop, ctypes.addressof(lane))

@@ -109,7 +109,7 @@ class ModelStorage:
             self.wal.initialize(self.state.timeline_start_lsn)
 
     def boot(self) -> None:
-        """What is found after a crash is what crash() left."""
+        """Do nothing, because crash() has already left the state that a boot finds."""
 
     def crash(self, *, power: bool) -> None:
         """Lose a random end of what was not synced."""

@@ -33,7 +33,7 @@ class _Direction:
 
 
 class Connection:
-    """Between a proposer and a safekeeper (``node``), which is number ``slot`` in the proposer's list."""
+    """A connection between a proposer and a safekeeper (``node``), which is number ``slot`` in the proposer's list."""
 
     __slots__ = ("node", "number", "proposer", "slot", "stalled_until_us", "to_proposer", "to_safekeeper", "world")
 
@@ -53,11 +53,9 @@ class Connection:
         return f"c{self.number}({self.proposer}-{self.node})"
 
     def send_to_safekeeper(self, message: ProposerMessage) -> None:
-        """From the proposer."""
         self._send(self.to_safekeeper, self._arrive_at_safekeeper, message)
 
     def send_to_proposer(self, message: AcceptorMessage) -> None:
-        """From the safekeeper."""
         self._send(self.to_proposer, self._arrive_at_proposer, message)
 
     def _send(self, direction: _Direction, arrive: Any, message: Any) -> None:

@@ -15,7 +15,7 @@ REAL_SHARE = 0.4
 
 @dataclass(slots=True)
 class Profile:
-    """What breaks in one schedule."""
+    """The faults of one schedule."""
 
     nodes: int
     #: The production storage code on simulated disks, instead of model storage.
@@ -57,7 +57,7 @@ class Profile:
 
     @classmethod
     def storage(cls, rng: random.Random) -> "Profile":
-        """Any profile, with the production storage code."""
+        """Choose any profile, with the production storage code."""
         return cls._choose(rng, real=True)
 
     @classmethod

@@ -45,7 +45,7 @@ class _Flow:
 
 
 class SimulatedProposer:
-    """One run of a proposer; ``sync`` ones write nothing and end when the safekeepers agree."""
+    """One run of a proposer. With ``sync`` it writes nothing, and ends when the safekeepers agree."""
 
     def __init__(self, world: "World", number: int, *, sync: bool) -> None:
         self.world = world
@@ -149,7 +149,7 @@ class SimulatedProposer:
                 self._connect_soon(connection.slot)  # at once; else with the next tick
 
     def deliver(self, connection: Connection, message: AcceptorMessage) -> None:
-        """One message from a safekeeper."""
+        """Handle one message from a safekeeper."""
         if not self.alive or self.connections.get(connection.slot) is not connection:
             return
         world, core = self.world, self.core
@@ -208,7 +208,7 @@ class SimulatedProposer:
         flow.in_flight = left
 
     def _release(self, slot: int) -> None:
-        """As WalProposer.pump: all new WAL may go, unless it has to wait for an answer."""
+        """Release all new WAL to a safekeeper unless it has to wait for a response, as WalProposer.pump does."""
         flow, member, stats = self._flows[slot], self.core.members[slot], self.world.stats
         if flow.released_lsn == self.end_lsn or member.sent_lsn == self.end_lsn:
             return

@@ -99,7 +99,7 @@ class RealStorage:
 
     @property
     def present(self) -> bool:
-        """Whether this node has the timeline."""
+        """Return whether this node has the timeline."""
         return self.process is not None
 
     @property

@@ -25,10 +25,10 @@ class Writer(Protocol):
     stretch: int
 
     def start_lsn(self) -> Lsn:
-        """Where the log begins."""
+        """Return the LSN at which the log begins."""
 
     def record(self, lsn: Lsn, term: int) -> bytes:
-        """What follows at this position, a record end."""
+        """Return the next record, which follows the record that ends at ``lsn``."""
 
 
 class ModelWriter:
@@ -42,11 +42,10 @@ class ModelWriter:
         self._records = 0
 
     def start_lsn(self) -> Lsn:
-        """Where the log begins."""
         return Lsn(4096)
 
     def record(self, lsn: Lsn, term: int) -> bytes:
-        """What follows at this position."""
+        """Return the model record that follows at this LSN."""
         self._records += 1
         units = 1 + int(self._random.random() * 5)
         return bytes((units, term & 0xFF)) + self._records.to_bytes(6, "big") + bytes((term & 0xFF,)) * (units * 8 - 8)
@@ -63,11 +62,11 @@ class WalWriter:
         self._records = 0
 
     def start_lsn(self) -> Lsn:
-        """Where the log begins: soon before the end of a segment."""
+        """Return the LSN at which the log begins, shortly before the end of a segment."""
         return Lsn(3 * SEGMENT_SIZE - self._random.choice(_BEFORE_SEGMENT_END))
 
     def record(self, lsn: Lsn, term: int) -> bytes:
-        """What follows at this position."""
+        """Return the WAL record that follows at this LSN."""
         self._records += 1
         roll = self._random.random()
         left = -lsn % SEGMENT_SIZE

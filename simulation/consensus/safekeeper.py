@@ -48,7 +48,7 @@ class Crashed(Exception):
 
 
 class SimulatedSafekeeper:
-    """One node."""
+    """One safekeeper node with its storage and its faults."""
 
     def __init__(self, world: "World", node_id: int, state: AcceptorState | None) -> None:
         self.world = world
@@ -79,7 +79,7 @@ class SimulatedSafekeeper:
 
     @property
     def present(self) -> bool:
-        """It has the timeline."""
+        """Return whether this node has the timeline."""
         return self.storage.present
 
     @property
@@ -94,7 +94,6 @@ class SimulatedSafekeeper:
             self.storage.failure = self.world.profile.disk_failure
 
     def stop_faults(self) -> None:
-        """Nothing fails any more."""
         self.faults.stop_faults()
         if isinstance(self.storage, ModelStorage):
             self.storage.failure = 0.0
@@ -183,7 +182,7 @@ class SimulatedSafekeeper:
             self._attempt(self.acceptor.flush_on_disconnect(session))
 
     def deliver(self, connection: Connection, message: ProposerMessage) -> None:
-        """One message from a proposer."""
+        """Handle one message from a proposer."""
         session = self.sessions.get(connection)
         if session is None or not self.up:
             return
@@ -254,13 +253,13 @@ class SimulatedSafekeeper:
     # -- the rest of the process
 
     def gossip(self, peer: PeerInfo) -> None:
-        """What the broker brings."""
+        """Handle a peer's positions that the broker delivers."""
         if self.up and self.present:
             self.acceptor.peer_info(peer)
             self.world.checker.acceptor(self)
 
     def peer_info(self) -> PeerInfo:
-        """What the broker takes."""
+        """Return the positions that this node publishes at the broker."""
         a = self.acceptor
         return PeerInfo(a.last_log_term, a.commit_lsn, a.backup_lsn, a.remote_consistent_lsn, a.peer_horizon_lsn)
 
@@ -294,7 +293,7 @@ class SimulatedSafekeeper:
     # -- without a leader
 
     def status(self) -> PeerStatus:
-        """What others read over HTTP."""
+        """Return the status that peers read over HTTP."""
         a, state = self.acceptor, self.acceptor.state
         return PeerStatus(state.mconf, a.term, a.last_log_term, a.flush_lsn, a.commit_lsn, state.term_history)
 
@@ -345,7 +344,7 @@ class SimulatedSafekeeper:
     # -- membership
 
     def position(self) -> tuple[int, int]:
-        """How good the log is."""
+        """Return the last log term and the flush LSN, by which logs are compared."""
         return self.acceptor.last_log_term, self.acceptor.flush_lsn
 
     def switch(self, mconf: MembershipConfiguration) -> bool:
@@ -404,7 +403,7 @@ class SimulatedSafekeeper:
         self._open()
 
     def snapshot_term(self) -> int:
-        """What must not change while this node's timeline is copied."""
+        """Return the term that must not change while this node's timeline is copied."""
         return self.acceptor.last_log_term
 
     @staticmethod
@@ -436,7 +435,7 @@ class SimulatedSafekeeper:
         return result if result is not None or not self.up else True
 
     def _revoke_lane(self) -> None:
-        """As Timeline.run: the state that C code has a copy of is about to change."""
+        """Revoke the lane because the state that C code has a copy of is about to change, as Timeline.run does."""
         if isinstance(self.storage, RealStorage):
             self.storage.wal.revoke_lane()
 

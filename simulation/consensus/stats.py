@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Stats:
-    """That a schedule did something."""
+    """Counters of what happened in a schedule."""
 
     events: int = 0
     real: int = 0

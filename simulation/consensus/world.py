@@ -134,7 +134,7 @@ class World:
     # -- what the simulated processes ask
 
     def delay_us(self) -> int:
-        """How long something takes to arrive."""
+        """Draw how many microseconds a message takes to arrive."""
         low, high = self.profile.delay_us
         return low + int(self.random.random() * (high - low))
 
@@ -149,7 +149,7 @@ class World:
         return made
 
     def blocked_until(self, connection: Connection, direction: int) -> int:
-        """When a partition lets this connection's messages through again, or its own congestion does."""
+        """Return when neither a partition nor congestion blocks this connection's messages any more."""
         parted = 0
         if self._partitions:
             parted = self._partitions.get((connection.proposer.number, connection.node.node_id, direction), 0)
@@ -181,7 +181,7 @@ class World:
         return self.stats
 
     def _count(self) -> None:
-        """What the disks did."""
+        """Add the disks' counters to the statistics."""
         stats = self.stats
         stats.real = int(self.profile.real)
         for node in self.nodes:
@@ -208,7 +208,7 @@ class World:
         return [proposer for proposer in self.proposers if proposer.alive]
 
     def _inject_fault(self) -> None:
-        """One event that breaks something, and the time of the next."""
+        """Inject one fault, and schedule the next."""
         if self._faults_over:
             return
         rng, weights = self.random, self.profile.weights
@@ -345,7 +345,7 @@ class World:
     # -- the end
 
     def _heal(self) -> None:
-        """All faults stop: what was committed is there, and work goes on."""
+        """Stop all faults, and check that the committed WAL is there and that work goes on."""
         self.trace("all faults stop; committed up to %d", self.checker.committed_lsn)
         self._faults_over = True
         self._partitions.clear()

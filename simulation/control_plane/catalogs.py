@@ -12,7 +12,7 @@ class Roles:
     outcomes: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     def copy(self) -> "Roles":
-        """What a branch begins with."""
+        """Return the copy of the roles that a branch begins with."""
         return Roles(dict(self.verifiers), dict(self.outcomes))
 
     def stored(self) -> dict[str, Any]:

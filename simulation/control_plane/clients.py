@@ -37,7 +37,7 @@ _WEIGHTS = {
 
 
 class Clients:
-    """Each does one thing after the other."""
+    """The simulated clients, each of which does one operation at a time."""
 
     def __init__(self, world: "World") -> None:
         self.world = world
@@ -52,7 +52,7 @@ class Clients:
         return all(task.done() for task in self._tasks)
 
     def begin(self) -> None:
-        """One more client."""
+        """Start one more client."""
         self._tasks.append(self.loop.create_task(self._run()))
 
     async def _run(self) -> None:
@@ -350,7 +350,7 @@ class Clients:
             self.world.stats.connections += await self.wake(chosen[2])
 
     async def wake(self, endpoint_id: str) -> bool:
-        """What a proxy does when somebody connects."""
+        """Wake an endpoint as a proxy does when a client connects, and return whether that succeeded."""
         answer = await self.world.ask("GET", f"/proxy/api/v1/wake_compute?endpointish={endpoint_id}")
         self.world.trace("proxy: %s: %s", endpoint_id, answer)
         return answer is not None and answer[0] == 200

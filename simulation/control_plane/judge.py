@@ -49,7 +49,7 @@ class LogBucket(Bucket):
 
 
 class Judge:
-    """What is decided, and whether everybody keeps to it."""
+    """Tracks the decisions in the log, and checks that all nodes obey them."""
 
     def __init__(self, world: "World") -> None:
         self.world = world
@@ -64,7 +64,7 @@ class Judge:
 
     @property
     def state(self) -> State:
-        """What is decided now."""
+        """Return the newest decided state."""
         return self.states[-1]
 
     def was(self, since: int, holds: Callable[[State], bool]) -> bool:
@@ -145,14 +145,14 @@ class Judge:
                 yield "generations grow", f"it moved and is still in generation {project.generation}"
 
     def check_no_return(self, first: int) -> None:
-        """From the state with that number on, no project returns to a pageserver that it has left."""
+        """Check that, from state number ``first`` on, no project returns to a pageserver that it has left."""
         for project_id in self.state.projects:
             places = (state.projects[project_id].pageserver for state in self.states[first:])
             if len(way := [place for place, _ in itertools.groupby(places)]) > len(set(way)):
                 self.world.fail("work never moves back and forth", "project %s was on the pageservers %s", project_id, way)
 
     def check_passwords(self) -> None:
-        """Where no change is due, the passwords in the log are those in the data."""
+        """Check that the passwords in the log are those in the data, on each branch without a pending change."""
         for project in self.state.projects.values():
             for branch in project.branches.values():
                 if not branch.catalog_changes and branch.takeover is None:
@@ -255,7 +255,10 @@ class Judge:
     # -- at rest
 
     def unrest(self) -> str | None:
-        """What is not yet as the log wants it, on nodes that all answer; None when everything is, and nothing else is there."""
+        """Return the first difference between the log and the nodes, which must all answer.
+
+        Return None if the nodes have exactly what the log wants.
+        """
         return next(self._differences(), None)
 
     def _differences(self) -> Iterator[str]:

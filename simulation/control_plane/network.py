@@ -22,7 +22,7 @@ _SILENCE_MAX_S = 180.0  # then sockets notice that nobody is there, however long
 
 
 class Network:
-    """What connects everybody with everybody."""
+    """The simulated network between all processes."""
 
     def __init__(self, clock: Clock, rng: random.Random, *, late: float, lost: float) -> None:
         self._clock = clock
@@ -58,7 +58,10 @@ class Network:
 
 
 class SimulatedNodeClient(NodeClient):
-    """What a control plane calls nodes with. ``deliver`` takes method, URL, body and where the answer goes."""
+    """The client with which a control plane calls nodes.
+
+    ``deliver`` takes the method, URL, body and the receiver of the response.
+    """
 
     def __init__(
         self,

@@ -34,7 +34,7 @@ class Node:
         return self.name
 
     def vanish(self, seconds: float, *, restart: bool) -> None:
-        """Nobody reaches it for a while; with ``restart`` its process ends, too."""
+        """Make the node unreachable for a while. With ``restart`` its process ends, too."""
         if not self.up:
             return
         self.world.trace("%s %s for %.0f s", self, "is down" if restart else "is cut off", seconds)
@@ -57,7 +57,7 @@ class Node:
         """A new process begins."""
 
     def lose_disk(self) -> None:
-        """Another host takes its place, with its name and nothing else."""
+        """Replace the node by an empty host of the same name."""
 
     def arrive(self, method: str, path: str, body: Any, reply: Reply) -> None:
         """A request comes in."""
@@ -83,7 +83,10 @@ class Node:
         return 200, self._differences(found, path.partition("?since=")[2]) if "?since=" in path else found
 
     def _differences(self, found: Any, cursor: str) -> Any:
-        """Of a list of everything, as the real nodes answer. The first of a kind is upgraded at its first restart."""
+        """Reduce a full list to the changes since the cursor, as the real nodes do.
+
+        The first node of each kind returns full lists until its first restart upgrades it.
+        """
         if self.starts == 1 and self.name.endswith("1"):
             return found
         journal = self._journals.setdefault(self.starts, Journal(f"{self.name}{self.starts}"))
@@ -98,7 +101,7 @@ class Node:
 
 
 class ComputeHost(Node):
-    """Its agent runs endpoints."""
+    """A compute host, whose agent runs endpoints."""
 
     def __init__(self, world: "World", number: int) -> None:
         super().__init__(world, f"ch{number}")

@@ -50,7 +50,7 @@ class Operator:
             await asyncio.sleep(2)
 
     async def _replace_safekeeper(self) -> None:
-        """Have one leave its timelines; sometimes because it is gone for good."""
+        """Move all timelines off one safekeeper, sometimes because it is permanently lost."""
         async with self._replacing:
             if not self.world.healed:
                 await self._replace(self.world.judge.state.safekeepers)
@@ -103,7 +103,7 @@ class Operator:
             await self._ask("PUT", f"/control/v1/tenant/{tenant}/migrate", {"node_id": node.number})
 
     async def _lose_everything(self) -> None:
-        """All hosts burn down. New ones have the numbers and addresses of the old, and the bucket is there."""
+        """Destroy all hosts, and recover from the bucket. The new hosts have the numbers and addresses of the old ones."""
         world = self.world
         async with self._replacing:
             if not world.healed:

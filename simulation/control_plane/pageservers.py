@@ -14,7 +14,7 @@ _LSN, _BEHIND_LSN = "0/9000000", "0/2000000"
 
 @dataclass(slots=True)
 class Stored:
-    """What the bucket has of a tenant."""
+    """A tenant's data in the bucket."""
 
     generation: int = 0  #: the newest that has written
     timelines: dict[str, str] = field(default_factory=dict)  #: ancestors by timeline
@@ -31,7 +31,7 @@ class Attachment:
 
 
 class Pageserver(Node):
-    """It obeys whoever names a generation that is not older than what it knows."""
+    """A pageserver that obeys every request whose generation is not older than the one it knows."""
 
     def __init__(self, world: "World", number: int) -> None:
         super().__init__(world, f"ps{number}")

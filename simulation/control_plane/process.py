@@ -42,7 +42,7 @@ _NO_SOCKET = cast(Any, SimpleNamespace(ssl_context=None, peername=None, sockname
 
 
 class Process:
-    """One process, from its start to its death."""
+    """One control plane process, from its start to its death."""
 
     def __init__(self, world: "World", host: "Host") -> None:
         self.world = world
@@ -77,7 +77,7 @@ class Process:
             self.world.judge.sent_away(self, url.split("/")[2].split(":")[0], url.split("/")[-2])
 
     async def run(self) -> None:
-        """What the process's main does."""
+        """Start the control plane as the real process's main function does."""
         try:
             await self.log.read()
         except RemoteStorageError:  # the process ends, and systemd starts another
@@ -114,7 +114,7 @@ class Process:
 
 
 class Host:
-    """Where one control plane runs after the other."""
+    """A host that runs one control plane process at a time."""
 
     def __init__(self, world: "World", number: int) -> None:
         self.world = world

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 @dataclass(slots=True)
 class Profile:
-    """What breaks in one schedule. Times are in seconds."""
+    """The faults of one schedule. Times are in seconds."""
 
     control_planes: int
     pageservers: int
@@ -80,7 +80,7 @@ class Profile:
 
 @dataclass(slots=True)
 class Stats:
-    """That a schedule did something."""
+    """Counters of what happened in a schedule."""
 
     events: int = 0
     decisions: int = 0

@@ -41,12 +41,12 @@ class Copy:
 
     @property
     def generation(self) -> int:
-        """Of its membership."""
+        """Return the generation of this copy's membership."""
         return int(self.mconf["generation"])
 
 
 class Safekeeper(Node):
-    """It has timelines, and for a while it remembers those that it had."""
+    """A safekeeper that holds timelines, and remembers its former timelines for a while."""
 
     def __init__(self, world: "World", number: int) -> None:
         super().__init__(world, f"sk{number}")

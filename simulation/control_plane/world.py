@@ -178,7 +178,7 @@ class World(Schedule):
     # -- what breaks
 
     def _happen(self) -> None:
-        """One event, and the time of the next."""
+        """Run one random event, and schedule the next."""
         if self.healed:
             return
         weights = self.profile.weights
@@ -216,7 +216,7 @@ class World(Schedule):
         self.clock.after(self.random.uniform(1, 40), setattr, self.bucket.faults, "down", False)
 
     def _damage_snapshot(self) -> None:
-        """One of the log, in the bucket."""
+        """Corrupt one snapshot of the control log in the bucket."""
         if snapshots := self.bucket.listed(SNAPSHOTS):
             key = self.random.choice(snapshots).key
             self.bucket.objects[key] = self.bucket.objects[key].replace(b":1", b":2")
@@ -243,7 +243,7 @@ class World(Schedule):
         self.operator.begin("lose_everything")
 
     def lose_everything(self) -> None:
-        """All hosts are gone; new ones take their places."""
+        """Replace all hosts by empty ones."""
         self.trace("everything is lost but the bucket")
         self.lost = True
         for host in self.hosts:
@@ -268,7 +268,7 @@ class World(Schedule):
     # -- the end
 
     def _heal(self) -> None:
-        """All faults stop: what is decided comes true, and every endpoint can be connected to."""
+        """Stop all faults, and check that all decisions take effect and that every endpoint accepts connections."""
         self.trace("all faults stop")
         self.healed = True
         faults = self.bucket.faults
@@ -297,7 +297,7 @@ class World(Schedule):
         self._count()
 
     def _check_rest(self) -> None:
-        """Where nothing happens nothing is decided, once requests from before are over."""
+        """Check that an idle cluster makes no more decisions once earlier requests have ended."""
         limit_s, decisions, first = self.clock.now + HEALING_LIMIT_S, 0, len(self.judge.states) - 1
         while len(self.judge.states) > decisions:
             if self.clock.now > limit_s:

@@ -47,7 +47,9 @@ class Address:
         await election.run(cast(Any, world.network), grant)
 
     def _obey_leases(self) -> None:
-        """As the service that adds the address does, or the kernel of a frozen host."""
+        """Add or remove the address on each host according to its lease, as the real service or the kernel of a frozen host
+        does.
+        """
         for host, until in self._leases.items():
             if (holds := time.monotonic() < until) != (host in self.holders):
                 self._world.trace("%s %s the address", host, "takes" if holds else "gives up")
@@ -61,7 +63,7 @@ class Address:
         return [(max(since, begin), until, hosts) for (since, hosts), (until, _) in changes if until > begin]
 
     def check(self, begin: float) -> int:
-        """At the end of a phase. Returns how often the address has moved."""
+        """Check the address's holders at the end of a phase, and return how often the address has moved."""
         world, end = self._world, self._world.clock.now
         periods, is_late = self._periods(begin, end), partial(world.judge.is_late, begin=begin, end=end)
         for since, until, hosts in periods:

@@ -20,7 +20,7 @@ _STEADY_S = 1.0  # between two commits of a client that is served
 
 @dataclass
 class Record:
-    """Of one client, or of one follower."""
+    """The commits and lost sessions of one client or one follower."""
 
     project_id: str
     proxy: str  #: empty for a follower
@@ -116,7 +116,7 @@ class Judge:
         return self.is_untouched(_host_of(self._before.projects[record.project_id])) and self.is_untouched(record.proxy)
 
     def is_untouched(self, host: str) -> bool:
-        """Whether there is a single fault, and it is not one of this host or of its links."""
+        """Return whether the scenario has a single fault, which affects neither this host nor its links."""
         scenario = self._scenario
         if scenario.kind == "stall":
             return True
@@ -126,7 +126,7 @@ class Judge:
         return host not in faulty and len(victims or between) <= 1
 
     def check_fault(self, begin: float, end: float) -> int:
-        """At its end. How many clients had to be served."""
+        """Check availability at the end of the fault, and return how many clients had to be served."""
         scenario, owed = self._scenario, 0
         self._check_moves(0 if scenario.restarts and not scenario.dropped else 2)
         for project_id, project in self.state.projects.items():

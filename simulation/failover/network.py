@@ -27,7 +27,7 @@ _FIRST_REPEAT_S, _LAST_REPEAT_S = 0.2, 30.0
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """With the attributes of aiohttp's that the handlers read."""
+    """A request with the attributes of aiohttp's request that the handlers read."""
 
     method: str
     path: list[str]
@@ -50,7 +50,10 @@ class Host:
 
 
 class HostLoop(SimulatedLoop):
-    """While it is frozen nothing runs, and timers that expire wait. The host's kernel still accepts connections."""
+    """A host's event loop.
+
+    While it is frozen nothing runs and expired timers wait, but the host's kernel still accepts connections.
+    """
 
     def __init__(self, host: Host, clock: Clock, rng: random.Random) -> None:
         super().__init__(clock, rng, lambda: True)
@@ -85,7 +88,7 @@ class Network:
             self.clock.after(repeat_s, self._send, source, target, arrive, 2 * repeat_s)
 
     async def connect(self, target: str, port: int) -> None:
-        """Raises ConnectionRefusedError, or waits for ever."""
+        """Connect to a port, waiting for as long as the link is down. Raises ConnectionRefusedError."""
         repeat_s = 1.0
         while not self.linked(_current_host().name, target):
             await asyncio.sleep(repeat_s)
@@ -95,7 +98,7 @@ class Network:
             raise ConnectionRefusedError
 
     def exchange(self, target: str, serve: Callable[[], Coroutine[Any, Any, Any]]) -> "asyncio.Future[Any]":
-        """What the other host's process answers."""
+        """Run ``serve`` on another host, and return a future of its response."""
         source, answer = _current_host().name, asyncio.get_running_loop().create_future()
 
         async def reply() -> None:
@@ -125,7 +128,7 @@ class Network:
     async def request(
         self, method: str, url: str, *, timeout: aiohttp.ClientTimeout, json: Any = None, params: Any = (), **_: Any
     ) -> AsyncIterator[Any]:
-        """As that of ``aiohttp.ClientSession``."""
+        """Send a simulated HTTP request, with the interface of ``aiohttp.ClientSession.request``."""
         parts = urlsplit(url)
         target, port, source = parts.hostname or "", parts.port or 0, _current_host().name
         request = Request(method, parts.path.split("/")[1:], dict(parse_qsl(parts.query)) | dict(params), json, source)
@@ -147,7 +150,7 @@ class Network:
 
     @contextmanager
     def as_system_network(self) -> Iterator[None]:
-        """Also gives each host a wall clock of its own."""
+        """Route asyncio's and aiohttp's connections through this network, and give each host its own wall clock."""
 
         def wall_clock() -> float:
             loop = self.clock.loop

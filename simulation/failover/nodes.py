@@ -130,7 +130,7 @@ class Compute:
 
 
 class Agent(Service):
-    """Its computes survive its restart."""
+    """A compute agent, whose computes survive its restart."""
 
     def __init__(self, world: "World", host: Host) -> None:
         super().__init__(world, host, (AGENT_PORT,))

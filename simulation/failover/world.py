@@ -47,7 +47,7 @@ class Stats:
 
 
 class _WatchedBucket(Bucket):
-    """Its reader has each entry of the log as it lands."""
+    """A bucket that passes each entry of the control log to ``reader`` as it lands."""
 
     reader: ControlLog
 
@@ -84,7 +84,7 @@ class World(Schedule):
         return self.terms[compute.spec["timeline_id"]]
 
     def run(self, at_the_end_of_the_fault: Callable[[], None] = lambda: None) -> Stats:
-        """Raises InvariantViolation."""
+        """Run the schedule, and return its statistics. Raises InvariantViolation."""
         self.trace("%s", self.scenario)
         with self.clock.as_system_time(), self.network.as_system_network(), self._tracing_logs():
             try:
@@ -168,7 +168,10 @@ class World(Schedule):
         await asyncio.gather(proxy.run(), self.address.elect(proxy))
 
     def _fill(self, state: model.State) -> None:
-        """Each compute host gets endpoints with their pageserver there and elsewhere, one with a standby, and a follower."""
+        """Fill the initial state.
+
+        Each compute host gets endpoints with a local and with a remote pageserver, one with a standby, and a follower.
+        """
         names = self.scenario.hosts
         for number, name in enumerate(names, 1):
             state.safekeepers[number] = model.Safekeeper(name, *nodes.SAFEKEEPER_PORTS)
@@ -223,7 +226,7 @@ class World(Schedule):
             await asyncio.sleep(0.1)
 
     async def _keep_committing(self, proxy: Proxy, address: upstream.Compute, compute: Compute, record: Record) -> None:
-        """Until the proxy closes the session, or learns that the compute has ended."""
+        """Commit until the proxy closes the session, or learns that the compute has ended."""
         closed: list[bool] = []
         forget = proxy.computes.moves.watch(address, lambda: closed.append(True))
         while not closed and not ((is_linked := self.network.linked(proxy.host.name, address.host)) and compute.has_ended):

@@ -13,7 +13,7 @@ from simulation.loop import Clock, SimulatedLoop
 
 
 class Process:
-    """Its requests that were under way at its death may land much later."""
+    """A process that dies after a number of requests. Requests in flight at its death may land much later."""
 
     def __init__(self, clock: Clock, rng: random.Random, requests: float = float("inf")) -> None:
         self.requests_left = requests

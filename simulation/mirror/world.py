@@ -190,7 +190,7 @@ class World(PageStoreWorld):
         self.let_pass(_DAY_S)
 
     def _complete(self, work: Callable[[Process], Coroutine[Any, Any, Any]], requests: float = float("inf")) -> Any:
-        """What a process of its own returns; None if it dies first."""
+        """Run the work in a process of its own, and return its result, or None if the process dies first."""
         process = self._process(requests)
         task = process.run(work(process))
         self.until(_PATIENCE_S, lambda: task.done() or not process.alive, "a process ends")

@@ -27,7 +27,7 @@ PG_VERSION = 15
 
 
 class SimulatedControlPlane(ControlPlane):
-    """Where the tenant is, in which generation; and the client that makes and deletes timelines."""
+    """Decides the tenant's node and generation, and acts as the client that creates and deletes timelines."""
 
     def __init__(self, world: "World") -> None:
         self.world = world
@@ -165,7 +165,7 @@ class SimulatedControlPlane(ControlPlane):
         return process is not None and await self._try(process, lambda: process.tenants.set_location(self.world.shard, None))
 
     async def attach_by_mistake(self, node: "Node") -> None:
-        """Somebody attaches the tenant with a generation that is too old: it must not serve old data."""
+        """Attach the tenant with a generation that is too old. The node must not serve old data."""
         process, shard, generation = node.process, self.world.shard, self.generation - 1
         if process is None or node is self.holder or node in self._stale or self.world.bucket.newest_generation <= generation:
             return

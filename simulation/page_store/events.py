@@ -26,7 +26,7 @@ class Events:
         self.world = world
 
     def happen(self) -> None:
-        """One event, and the time of the next."""
+        """Run one random event, and schedule the next."""
         world = self.world
         if world.healed:
             return
@@ -186,7 +186,7 @@ class Events:
 
 
 def foreseen(error: BaseException) -> bool:
-    """Whether it is one of the errors that operations name."""
+    """Return whether the error is of a type that operations are documented to raise."""
     if isinstance(error, BaseExceptionGroup):
         return all(map(foreseen, error.exceptions))
     return isinstance(error, NeonError | OSError | asyncio.CancelledError)

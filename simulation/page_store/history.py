@@ -44,7 +44,7 @@ Row = tuple[int, int, Lsn, int, bytes]
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One WAL record: it ends at ``lsn``, and the one before began at ``start``'s predecessor."""
+    """One WAL record, which begins at ``start`` and ends at ``lsn``."""
 
     start: Lsn
     lsn: Lsn
@@ -58,7 +58,7 @@ class _Versions:
 
 
 class History:
-    """One timeline: its own WAL, and its values together with what it inherits."""
+    """The model of one timeline: its own WAL, and its values including the inherited ones."""
 
     def __init__(
         self, number: int, timeline_id: TimelineId, parent: "History | None" = None, start_lsn: Lsn = INITDB_LSN
@@ -125,7 +125,7 @@ class History:
         self.end_lsn = lsn
 
     def after(self, lsn: Lsn, count: int) -> list[Record]:
-        """At most so many records that end above an LSN."""
+        """Return at most ``count`` records that end above an LSN."""
         at = bisect_right(self._lsns, lsn)
         return self.records[at : at + count]
 

@@ -46,7 +46,7 @@ class Judge:
         return leased or lsn >= history.end_lsn - self.world.profile.gc_horizon
 
     def _some_lsn(self, timeline: Timeline, history: History) -> Lsn:
-        """One that can be read, or a little less often any."""
+        """Draw an LSN: usually a readable one, and sometimes any."""
         rng, last = self.world.random, timeline.last_record_lsn
         leased = [x.lsn for x in self.world.leases if x.history is history and x.lsn <= last]
         if leased and rng.random() < 0.3:
@@ -56,7 +56,7 @@ class Judge:
 
     @staticmethod
     def lowest(timeline: Timeline) -> Lsn:
-        """Where a timeline's own history begins that it says it has."""
+        """Return the lowest LSN of its own history that a timeline claims to have."""
         return max(timeline.retention.cutoff_lsn, timeline.ancestor_lsn, timeline.initdb_lsn)
 
     # -- reads
@@ -120,7 +120,7 @@ class Judge:
     # -- the end
 
     async def check_all(self, process: "Process", *, upload: bool) -> None:
-        """Everything that was written is there."""
+        """Check that everything that was written can be read."""
         world, rng = self.world, self.world.random
         while (tenant := process.tenant()) is None:  # noqa: ASYNC110 - an attachment that failed is tried again
             await asyncio.sleep(1)

@@ -72,7 +72,7 @@ class _Disk(SimulatedDisk):
 
 
 class Process:
-    """One process of a pageserver, from its start to its death."""
+    """One pageserver process, from its start to its death."""
 
     def __init__(self, world: "World", node: "Node") -> None:
         self.world = world
@@ -125,7 +125,7 @@ class Process:
             self.world.unforeseen(error, str(self.node))
 
     def start(self) -> None:
-        """What the process's main does."""
+        """Start the pageserver as the real process's main function does."""
         if self.alone:
             try:
                 self.tenants.start()
@@ -143,7 +143,10 @@ class Process:
             supervise("asking for timelines", self._ask_while_attaching)
 
     async def _ask_while_attaching(self) -> None:
-        """As running computes do, whose timelines then ingest WAL before the tenant is loaded."""
+        """Request timelines while the tenant attaches, as running computes do.
+
+        Those timelines then ingest WAL before the tenant is loaded.
+        """
         for turn in itertools.count():
             await asyncio.sleep(0.1)
             tenant, known = self.tenants.tenants.get(self.world.shard), list(self.world.histories)
@@ -175,7 +178,7 @@ class Process:
         return tenant if tenant is not None and tenant.state == "Active" else None
 
     def timelines(self) -> list[Timeline]:
-        """Those that serve."""
+        """Return the active timelines."""
         tenant = self.tenant()
         return [] if tenant is None else [t for t in tenant.timelines.values() if t.state == "Active"]
 
@@ -254,7 +257,7 @@ class Node:
             self.died(process, power)
 
     def died(self, process: Process, power: bool) -> None:
-        """What follows from a death."""
+        """Handle the death of the node's process, and schedule the next boot."""
         if process is not self.process:
             return
         self.process = None

@@ -7,7 +7,7 @@ from typing import Any
 
 @dataclass(slots=True)
 class Profile:
-    """What breaks in one schedule. Times are in seconds."""
+    """The faults of one schedule. Times are in seconds."""
 
     nodes: int
     #: One pageserver without a control plane: it comes back in the same generation.
@@ -93,7 +93,7 @@ class Profile:
 
 @dataclass(slots=True)
 class Stats:
-    """That a schedule did something."""
+    """Counters of what happened in a schedule."""
 
     events: int = 0
     alone: int = 0

@@ -59,14 +59,14 @@ class World(Schedule):
     # -- what everybody needs
 
     def history_of(self, timeline: Timeline) -> History | None:
-        """What is true of a timeline; None when nobody was told of it, or it is to be deleted."""
+        """Return the model of a timeline, or None if its creation was never acknowledged or it is to be deleted."""
         history = self.histories.get(timeline.timeline_id)
         if history is None or history.deleted:
             return None
         return history if history.parent is None or timeline.ancestor_lsn == history.start_lsn else None
 
     def is_current(self, timeline: Timeline) -> bool:
-        """Whether it belongs to the newest attachment, and still serves."""
+        """Return whether the timeline belongs to the newest attachment, and still serves."""
         return timeline.owner.generation == self.control_plane.generation and timeline.state != "Stopping"
 
     def wal_is_there(self, process: Process, timeline: Timeline, history: History) -> bool:
@@ -151,7 +151,7 @@ class World(Schedule):
     # -- the end
 
     def _heal(self) -> None:
-        """All faults stop: everything that was written is there, and comes to rest in the bucket."""
+        """Stop all faults, and check that everything that was written is there and reaches the bucket."""
         self.trace("all faults stop")
         self.healed = True
         plane, faults = self.control_plane, self.bucket.faults

@@ -41,10 +41,10 @@ _RECORD_HEADERS = 48  # bytes of WAL besides the change
 
 
 class Redo:
-    """In place of Postgres: a record is a new piece of a page."""
+    """A stand-in for Postgres's redo, in which a record is a new piece of a page."""
 
     async def apply(self, requests: Sequence[RedoRequest]) -> list[RedoResult]:
-        """All pages."""
+        """Return the reconstructed page of each request."""
         return [RedoResult(RedoStatus.OK, apply_changes(r.base or bytes(PAGE_SIZE), r.entries)) for r in requests]
 
 
@@ -57,7 +57,7 @@ def apply_changes(page: bytes, records: bytes) -> bytes:
 
 
 def initialise(timeline: Timeline) -> None:
-    """What initdb leaves, but for catalogs."""
+    """Ingest the values that initdb leaves, except for the catalogs."""
     rows = RowBuilder(b"")
     rows.put_image(keys.CHECKPOINT, INITDB_LSN, bytes(CHECKPOINT_SIZE))
     rows.put_image(keys.DB_DIRECTORY, INITDB_LSN, encode_databases({}))
@@ -91,13 +91,13 @@ class LightUse:
         return self.lsn, {tag: list(pages) for tag, pages in self.tables.items()}
 
     def _advance(self, size: int) -> Lsn:
-        """One more record, with so many bytes of its own."""
+        """Advance the LSN by one record with ``size`` bytes of payload, and return its end."""
         self._previous = self.lsn
         self.lsn = Lsn(self.lsn + (size + _RECORD_HEADERS + 7) // 8 * 8)
         return self.lsn
 
     async def attach(self, timeline: Timeline) -> None:
-        """What follows goes into this timeline, which has everything up to now."""
+        """Direct further writes to this timeline, which must have all earlier ones."""
         self._timeline, self._tip = timeline, TipState(timeline)
         await self._tip.load()
 

@@ -72,7 +72,7 @@ _IDLE_DISK_BYTES = 16 << 10  # the configuration, and the copy of the index
 
 @dataclass(slots=True)
 class Day:
-    """What was measured on one day; the bytes at its end."""
+    """The measurements of one day. Sizes in bytes are those at the day's end."""
 
     number: int
     layers_visited: float  #: by a read of one page, on average over the day
@@ -85,7 +85,7 @@ class Day:
 
 
 class Soak(Schedule):
-    """One pageserver with one database."""
+    """A soak run of one pageserver with one database."""
 
     def __init__(
         self,
@@ -121,7 +121,7 @@ class Soak(Schedule):
         return self.days
 
     def complaints(self) -> list[str]:
-        """What is worse at the end than it may be."""
+        """Describe each measurement that exceeds its limit at the end of the run."""
         half, last, found = len(self.days) // 2, self.days[-1], []
         before, after = (mean(day.layers_visited for day in days) for days in (self.days[:half], self.days[half:]))
         if after > _AGED * before:
@@ -140,7 +140,7 @@ class Soak(Schedule):
 
     @contextmanager
     def _no_failures(self) -> Iterator[None]:
-        """Nothing breaks, so no background task may fail."""
+        """Treat every failure of a background task as a violation, because this run injects no faults."""
 
         def report(task: str, error: BaseException, **details: Any) -> None:
             self.unforeseen(error, f"{task} {details.get('subject')}")
@@ -155,7 +155,7 @@ class Soak(Schedule):
     # -- the pageserver
 
     def _start(self) -> None:
-        """What the process's main does."""
+        """Start the pageserver as the real process's main function does."""
         disk = SimulatedDisk(self._files, DiskFaults(self.random), lambda work: work())
         threads: Any = None  # the loop carries out what is for threads
         remote = BucketClient(self.bucket, self._loop, disk)
@@ -168,7 +168,7 @@ class Soak(Schedule):
         self._eviction = supervise("evicting layers", evicting)
 
     async def _restart(self) -> Timeline:
-        """As for an update."""
+        """Restart the pageserver as an update does, and return the reloaded timeline."""
         self._eviction.cancel()
         await self._tenants.shutdown()
         self._start()
@@ -186,13 +186,15 @@ class Soak(Schedule):
         """WAL comes from ``_live``."""
 
     async def stopping(self, timeline: Timeline) -> None:
-        """It has no receiver."""
+        """Do nothing, because the timeline has no WAL receiver to stop."""
 
     # -- the days
 
     async def _live(self, days: int) -> None:
-        """Until ``days`` have passed, and some without use. A lease and a branch keep the first day readable, for longer than
-        history is, and end in time for it to be forgotten.
+        """Run the workload for ``days``, and then some idle days.
+
+        A lease and a branch keep the first day readable for longer than the retained history, and end in time for that day to
+        be garbage-collected.
         """
         self._start()
         await self._tenants.set_location(self._shard, LocationConf("AttachedSingle", 1))
@@ -233,7 +235,7 @@ class Soak(Schedule):
         self.idle_disk_bytes = self._files.root.bytes_below
 
     async def _look_after(self, timeline: Timeline) -> None:
-        """What a pageserver does all the time, here once a minute."""
+        """Run the pageserver's background maintenance, which the simulation does once a minute."""
         timeline.freeze_if_due()
         while await self._housekeeper.look_at_all():
             pass
