@@ -25,7 +25,7 @@ class OfferedCertificate(Collector):
         self._chain = b""
 
     def read(self, state_dir: Path) -> None:
-        """Raises OSError, and ValueError for a file that is not a certificate."""
+        """Load the certificate chain if there is one. Raises OSError, and ValueError for a file that is not a certificate."""
         try:
             chain = (state_dir / _FILE).read_bytes()
         except FileNotFoundError:  # the cluster does not use ACME

@@ -15,7 +15,9 @@ class CommitsApi:
         return [web.post("/control/v1/timeline/{timeline}/confirm_commits", self.confirm)]
 
     async def confirm(self, request: web.Request) -> web.Response:
-        """After a crash, the safekeepers learn of the last commits only from the next compute, which this starts."""
+        """Answer with the timeline's last commit LSN. After a crash, the safekeepers learn of the last commits only from the
+        next compute, which this starts.
+        """
         state, timeline = await self._services.computes.newest_state(), request.match_info["timeline"]
         project = next((project for _, project in state.peek() if project.has_timeline(timeline)), None)
         if project is None:

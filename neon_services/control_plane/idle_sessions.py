@@ -32,7 +32,7 @@ class IdleSessions:
         return [web.post("/idle_sessions", self._fates)]
 
     async def _fates(self, request: web.Request) -> web.Response:
-        """For each origin: why its sessions have ended, or where they can resume now, or nothing."""
+        """Answer for each origin with why its sessions have ended, or where they can resume now, or nothing."""
         try:
             origins, reached = msgspec.structs.astuple(msgspec.json.decode(await request.read(), type=_Question))
         except msgspec.DecodeError as error:
@@ -53,7 +53,7 @@ class IdleSessions:
         return self._projects
 
     def _was_running(self, project: Project, endpoint_id: str) -> bool:
-        """As of the last probe, so that a suspended endpoint costs no request."""
+        """Return whether the last probe saw the endpoint running, so that a suspended endpoint costs no request."""
         probes = self._computes.probes
         return probes is not None and probes.has_seen_running(project.endpoints[endpoint_id].compute_host, endpoint_id)
 

@@ -71,7 +71,6 @@ class ImportApi:
         self._services = services
 
     def routes(self) -> list[web.RouteDef]:
-        """All of them."""
         follow = FollowWork(self._services)
 
         async def status(project_id: str, _: object) -> object:
@@ -157,7 +156,7 @@ class ImportApi:
         return {"project_id": project_id, "uri": uri, "problems": problems}
 
     async def settings(self, timeline: str, _: object) -> dict[str, str]:
-        """Those of a branch's primary that change answers, for an export."""
+        """Return, for an export, those settings of the branch's primary that affect query results."""
         for _id, project in (await self._services.log.read()).peek():
             for branch_id in (i for i, branch in project.branches.items() if branch.timeline == timeline):
                 apply_settings(new := Endpoint(branch_id, "", 0, 0), defaults_of(project))
@@ -174,7 +173,7 @@ class ImportApi:
         return {"lsn": ""}
 
     async def discard(self, wish: Import) -> None:
-        """Have the tenant deleted in the background, unless it has become a project."""
+        """Schedule the tenant's deletion in the background, unless the tenant has become a project."""
         project_id = new_id()
 
         def purge(state: State) -> None:

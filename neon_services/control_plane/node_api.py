@@ -52,7 +52,7 @@ class NodeApi:
         self._handover = Handover(control_log, nodes, computes)
 
     async def _refuse_twin(self, scope: Scope, known: str | None, wished: str, node_id: int | str) -> None:
-        """Raises ApiError when the node still answers at the address that is known, and is to get another one."""
+        """Raise ApiError if a node registers a new address while it still answers at its known address."""
         if known is None or known == wished:
             return
         try:
@@ -76,7 +76,6 @@ class NodeApi:
         return False
 
     def routes(self) -> list[web.RouteDef]:
-        """All of them."""
         return [
             web.post("/upcall/v1/re-attach", self.re_attach),
             web.post("/upcall/v1/validate", self.validate),
@@ -129,7 +128,7 @@ class NodeApi:
         return json_response({"tenants": await self._log.decide(f"pageserver {node_id} starts", attach)})
 
     async def validate(self, request: web.Request) -> web.Response:
-        """Which of these generations are still the newest."""
+        """Tell a pageserver which of its tenants' generations are still the newest."""
         state = await self._log.read()
         newest = {project.tenant: project.generation for project in state.projects.values()}
         asked = require_field(await read_json_object(request), "tenants", list)
@@ -137,7 +136,6 @@ class NodeApi:
         return json_response({"tenants": [{"id": tenant, "valid": newest[tenant] == gen} for tenant, gen in known]})
 
     async def list_pageservers(self, _: web.Request) -> web.Response:
-        """All pageservers."""
         return json_response(
             [{"id": i} | msgspec.to_builtins(node) for i, node in (await self._log.read()).pageservers.items()]
         )
@@ -156,7 +154,6 @@ class NodeApi:
         await self._refuse_twin(Scope.PAGESERVER_API, url, pageserver_url(wished), node_id)
 
     async def list_safekeepers(self, _: web.Request) -> web.Response:
-        """All safekeepers."""
         return json_response(
             [{"id": i} | msgspec.to_builtins(node) for i, node in (await self._log.read()).safekeepers.items()]
         )
@@ -247,7 +244,6 @@ class NodeApi:
         return json_response(None, 202)
 
     async def list_compute_hosts(self, _: web.Request) -> web.Response:
-        """All compute hosts."""
         return json_response([{"id": i} | msgspec.to_builtins(n) for i, n in (await self._log.read()).compute_hosts.items()])
 
     async def register_compute_host(self, request: web.Request) -> web.Response:
@@ -320,7 +316,7 @@ class NodeApi:
             raise ApiError(error.status or 503, str(error)) from error
 
     async def list_projects(self, _: web.Request) -> web.Response:
-        """Which tenant each project is, where it is, and its timelines."""
+        """List each project with its tenant, pageservers and timelines."""
         projects = (await self._log.read()).projects
         return json_response(
             [
@@ -387,7 +383,7 @@ class NodeApi:
         return json_response(None)
 
     async def recover(self, _: web.Request) -> web.Response:
-        """After the loss of everything but the bucket: what is kept of each branch."""
+        """Run disaster recovery from the bucket, and answer with what was kept of each branch."""
         try:
             kept = await self._recovery.recover(await self._log.read())
         except Refused as error:

@@ -41,7 +41,6 @@ class ProxyApi:
         self._proxies: dict[str, float] = {}  # by address, when each last asked for news
 
     def routes(self) -> list[web.RouteDef]:
-        """All of them."""
         return [
             web.get("/wake_compute", self.wake_compute),
             web.get("/get_endpoint_access_control", self.access_control),

@@ -123,7 +123,7 @@ def make_server(
     provider: Provider | None = None,
     certificate: OfferedCertificate | None = None,
 ) -> web.Application:
-    """Everything on one port. Without keys nobody asks services for tokens."""
+    """Build the application that serves all APIs on one port. Without ``keys``, services are not authenticated."""
     application = make_application()
     application.middlewares.append(_check_tokens(keys))
     audit_log = audit_log or AuditLog(services.log.storage)

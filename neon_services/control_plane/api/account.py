@@ -68,7 +68,6 @@ class AccountHandlers:
         self._services = services
 
     def routes(self) -> list[web.RouteDef]:
-        """All of them."""
         branch = "/projects/{project}/branches/{branch}"
         return [
             web.get(f"{branch}/buckets", _empty_list("buckets")),
@@ -157,7 +156,7 @@ async def _no_credentials(_: web.Request) -> None:
 
 
 def _empty_list(name: str) -> Handler:
-    """For a feature of Neon's cloud whose list clients ask for."""
+    """Return a handler that answers with an empty list, for a feature of Neon's cloud that clients ask about."""
     kind = msgspec.defstruct(name.title(), [(name, resources.Nothing)])
 
     @route(role="viewer", summary=f"List {name} (always empty)", returns=kind)

@@ -116,7 +116,7 @@ def outcome_of(status: int) -> str:
 
 
 def _granted(request: web.Request) -> str:
-    """Who gets which role is no secret, and is what a reader of the log wants to know."""
+    """Describe the grant that a request makes, or return "". A granted role is no secret, and the log's readers need it."""
     body = request.get(BODY)
     if not request.path.endswith("/grants") or body is None:
         return ""

@@ -31,7 +31,7 @@ def cookie_name(request: web.Request) -> str:
 
 
 def session_hash(cookie: str, csrf_token: str) -> str:
-    """What the control log stores of a session."""
+    """Return the hash under which the control log stores a console session."""
     return api_key_hash(ascii((cookie, csrf_token)))
 
 
@@ -72,12 +72,12 @@ def authenticate(request: web.Request, state: State) -> str:
 
 
 def cli_hash(digest: str) -> str:
-    """What the control log stores of a session of the CLI. The prefix keeps its token and a console's secrets apart."""
+    """Return the key under which the control log stores a CLI session. The prefix keeps it apart from console secrets."""
     return f"cli:{digest}"
 
 
 def identify(request: web.Request, state: State) -> Caller:
-    """Raises Refused."""
+    """Authenticate the request and return its caller. Raises Refused."""
     caller = caller_of(state, authenticate(request, state), time.time())
     if caller is None:
         raise Refused(401, "the API key has expired, or its user was removed: create another one")
@@ -85,7 +85,7 @@ def identify(request: web.Request, state: State) -> Caller:
 
 
 def check_scope(request: web.Request, key: ApiKey) -> None:
-    """Raises Refused when the key's scope does not cover the request."""
+    """Raise Refused if the key's scope does not cover the request."""
     if request.path == "/api/v2/session":
         return
     if key.read_only and request.method not in ("GET", "HEAD"):

@@ -17,7 +17,7 @@ _SCHEMA_ROUTES = ("/schema", "/compare_schema")
 
 
 def authorize(request: web.Request, state: State, caller: Caller) -> None:
-    """Raises Refused."""
+    """Raise Refused unless the caller has the route's role and may access the branch that the path names."""
     if caller.key is not None:
         check_scope(request, caller.key)
     route = request.match_info.route
@@ -46,13 +46,13 @@ def project_of(request: web.Request) -> Project:
 
 
 def require(request: web.Request, needed: str, action: str) -> None:
-    """For a part of a request that needs more than its route does. Raises Refused."""
+    """Raise Refused unless the caller has the role for an action that needs more than the route does."""
     project_id = request.match_info.get("project", "")
     request[CALLER].require(needed, project_id, request[STATE].projects.get(project_id), action)
 
 
 def require_use(request: web.Request, branch_id: str, *, may_be_masked: bool = False) -> None:
-    """For a branch that the path does not name. Raises Refused."""
+    """Raise Refused unless the caller may use a branch that the path does not name."""
     request[CALLER].require_use(request.match_info["project"], project_of(request), branch_id, may_be_masked=may_be_masked)
 
 
@@ -71,7 +71,7 @@ def may_read_log(request: web.Request, endpoint_id: str) -> bool:
 
 
 def require_delegation(request: web.Request, action: str) -> None:
-    """Raises Refused."""
+    """Raise Refused unless the caller may create keys and grant roles."""
     if not request[CALLER].may_delegate:
         raise Refused(403, f"{request[CALLER]} is limited, so it cannot {action}: sign in, or use a key without limits")
 

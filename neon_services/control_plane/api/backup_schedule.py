@@ -43,7 +43,6 @@ class ScheduleHandlers:
         self._services = services
 
     def routes(self) -> list[web.RouteDef]:
-        """Both."""
         schedule = "/projects/{project}/branches/{branch}/backup_schedule"
         return [web.get(schedule, self.get), web.put(schedule, self.put)]
 
@@ -92,7 +91,7 @@ async def take_due(services: Services, project_id: str, branch_id: str, now: flo
 
 
 async def keep_schedules(services: Services) -> None:
-    """Until cancelled."""
+    """Take scheduled snapshots when they are due, until cancelled."""
 
     async def take(project_id: str, branch_id: str) -> None:
         state = services.log.state

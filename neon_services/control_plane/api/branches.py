@@ -54,7 +54,7 @@ OwnersOnly = Annotated[
 
 
 class BranchWish(msgspec.Struct):
-    """What a client may say of a new branch."""
+    """The requested properties of a new branch."""
 
     name: Annotated[str | None, about("Defaults to the ID.")] = None
     parent_id: Annotated[str | None, about("Defaults to the default branch.")] = None
@@ -78,7 +78,7 @@ class NewBranchBody(msgspec.Struct):
 
 
 class BranchChange(msgspec.Struct):
-    """What can be changed."""
+    """The properties of a branch that an update can change."""
 
     name: str | None = None
     protected: bool | None = None
@@ -96,7 +96,7 @@ class BranchChangeBody(msgspec.Struct):
 
 
 class RestoreBody(msgspec.Struct):
-    """From which branch, and from when; without a point from its end."""
+    """The source branch of a restore, and the point in its history. Without a point, the source's latest state is restored."""
 
     source_branch_id: Annotated[str, about("The branch itself, or another one.")]
     source_lsn: PastLsn | None = None
@@ -164,7 +164,6 @@ class BranchHandlers:
         self._endpoints = endpoints
 
     def routes(self) -> list[web.RouteDef]:
-        """All of them."""
         branches = "/projects/{project}/branches"
         branch = f"{branches}/{{branch}}"
         return [

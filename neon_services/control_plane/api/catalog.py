@@ -102,7 +102,7 @@ def check_identifier(text: str, what: str) -> str:
 def add_role(
     branch: Branch, name: str, seal: PasswordSeal, *, no_login: bool = False, superuser: bool = False, password: str = ""
 ) -> str:
-    """Have the first compute of a new project create a role; its password. Without login there is none."""
+    """Add a role for the first compute of a new project to create. Return its password, or "" for a role without login."""
     branch.roles[name], chosen = _new_role(name, seal, no_login=no_login, superuser=superuser, password=password)
     branch.note(CatalogChange(kind="role", name=name))
     return chosen or ""
@@ -114,7 +114,7 @@ def _new_role(name: str, seal: PasswordSeal, *, no_login: bool, superuser: bool,
 
 
 def add_database(branch: Branch, name: str, owner: str) -> None:
-    """Have the first compute of a new project create a database."""
+    """Add a database for the first compute of a new project to create."""
     branch.databases[name] = Database(len(branch.databases) + 1, owner, time.time(), time.time())
     branch.note(CatalogChange(kind="database", name=name, first=True))
 
@@ -174,7 +174,6 @@ class CatalogHandlers:
         self._services = services
 
     def routes(self) -> list[web.RouteDef]:
-        """All of them."""
         branch = "/projects/{project}/branches/{branch}"
         role, database = f"{branch}/roles/{{role:[^/]+}}", f"{branch}/databases/{{database:[^/]+}}"  # braces, too
         return [

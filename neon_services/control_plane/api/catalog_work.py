@@ -39,7 +39,8 @@ async def change_catalog(
     change: CatalogChange,
     also: Callable[[State], None] = lambda state: None,
 ) -> str:
-    """Have Postgres apply a change that was checked against this timeline; its operation. Raises Refused, NodeError.
+    """Apply in Postgres a change that was checked against this timeline, and return its operation's ID. Raises Refused,
+    NodeError.
 
     ``also`` alters the draft that gets the change.
     """

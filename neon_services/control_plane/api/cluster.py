@@ -35,7 +35,6 @@ class ClusterHandlers:
         self._services = services
 
     def routes(self) -> list[web.RouteDef]:
-        """All of them."""
         node = "/cluster/nodes/{kind}/{node}"
         return [
             web.get("/cluster", self.get),

@@ -26,7 +26,6 @@ class CollationHandlers:
         self._services = services
 
     def routes(self) -> list[web.RouteDef]:
-        """Both."""
         path = "/projects/{project}/branches/{branch}/collations"
         return [web.get(path, self.check), web.post(f"{path}/refresh", self.refresh)]
 

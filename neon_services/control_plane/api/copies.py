@@ -18,7 +18,7 @@ from neon_services.control_plane.state.passwords import Roles, choose_passwords,
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """Where a branch begins: an LSN of a timeline, "" for its end."""
+    """The point where a branch begins: an LSN of a timeline, or "" for the timeline's end."""
 
     timeline: str
     lsn: str
@@ -29,7 +29,7 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """What was found out before the decision."""
+    """The catalog and passwords for a new or restored branch, determined before the decision is written to the control log."""
 
     source_id: str  #: of a branch or a snapshot
     of_the_past: bool
@@ -39,7 +39,7 @@ class Copy:
     first_database: str = ""  #: the oldest one of the data
 
     def check(self, project: Project) -> None:
-        """Raises Refused when the API has set a password meanwhile, which the copy would take back."""
+        """Raise Refused if the API has meanwhile set a password, which the copy would revert."""
         if any(recorded_verifiers(project.branch(i)) != verifiers for i, verifiers in self.recorded.items()):
             raise Refused(423, "a role of the branch is being changed: try again")
 

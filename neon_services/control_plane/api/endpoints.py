@@ -36,7 +36,7 @@ REPLICAS_MAX = 20  #: of a branch
 
 
 class EndpointWish(EndpointSettings):
-    """What a client may say of an endpoint."""
+    """The requested properties of a new or updated endpoint."""
 
     branch_id: Annotated[
         str | None, about("Defaults to the default branch. In an update, moves the endpoint. Ignored for a new branch.")
@@ -131,7 +131,6 @@ class EndpointHandlers:
         self._services = services
 
     def routes(self) -> list[web.RouteDef]:
-        """All of them."""
         endpoint = "/projects/{project}/endpoints/{endpoint}"
         return [
             web.get("/projects/{project}/endpoints", self.list_endpoints),

@@ -30,7 +30,7 @@ async def _objection(services: Services, state: State, major: int, settings: dic
 
 
 async def check_computes(services: Services, state: State, major: int, locales: list[str], settings: dict[str, str]) -> None:
-    """Raises Refused unless a compute would start on the source's data."""
+    """Raise Refused unless a compute would start on the source's data."""
     majors = sorted({major for host in state.compute_hosts.values() for major in host.pg_versions})
     if major not in majors:
         raise Refused(
@@ -50,7 +50,10 @@ async def check_computes(services: Services, state: State, major: int, locales: 
 async def libraries_to_preload(
     services: Services, state: State, major: int, theirs: list[str], consent: Consent | None
 ) -> list[str]:
-    """Those of a source's libraries that its project gets. A logical follower has no ``consent``. Raises Refused, NodeError."""
+    """Return the source's libraries that its project will preload.
+
+    A logical follower has no ``consent``. Raises Refused, NodeError.
+    """
     wanted = [name for name in unnamed(theirs, consent.drop_library if consent else []) if name not in DEFAULT_LIBRARIES]
     remedy = "leave each out with --drop-library" if consent else "use --exclude-extension"
     if refused := [name for name in wanted if name not in services.preload_libraries]:
@@ -97,7 +100,7 @@ def take_settings(project: Project, branch_id: str, old: dict[str, str], new: di
 
 
 def free_owner_name(taken: Collection[str]) -> str:
-    """For the role whose password the API knows."""
+    """Return an unused name for the role whose password the API knows."""
     return next(name for name in (_OWNER, *(f"{_OWNER}_{n + 2}" for n in range(len(taken)))) if name not in taken)
 
 

@@ -16,7 +16,10 @@ class Limits:
 
     @property
     def histories_limit(self) -> int:
-        """Each history is a timeline on the project's nodes. None is deleted early, so the API refuses further ones."""
+        """Return the limit on a project's histories.
+
+        Each is a timeline on its nodes and none is deleted early, so the API refuses further ones.
+        """
         return max(10_000, 10 * self.branches_limit)
 
     def check(self, before: State, draft: State, project_id: str) -> None:

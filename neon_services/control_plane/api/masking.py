@@ -54,7 +54,6 @@ class MaskingHandlers:
         self._branches = branches
 
     def routes(self) -> list[web.RouteDef]:
-        """All of them."""
         branch = "/projects/{project}/branches/{branch}"
         return [
             web.post("/projects/{project}/branch_anonymized", self.create),

@@ -53,7 +53,7 @@ class Access:
         key_uses: dict[str, float] | None = None,
         control_log: ControlLog | None = None,
     ) -> None:
-        """With ``control_log``, a request that only looks does not wait for a bucket that is away."""
+        """Set up the access checks. With ``control_log``, a read-only request does not wait for an unreachable bucket."""
         self._log = control_log
         self._key_uses = {} if key_uses is None else key_uses
         self._computes = computes

@@ -52,7 +52,6 @@ class MonitoringHandlers:
         self._services = services
 
     def routes(self) -> list[web.RouteDef]:
-        """Both."""
         endpoint = "/projects/{project}/endpoints/{endpoint}"
         return [web.get(f"{endpoint}/logs", self.logs), web.get(f"{endpoint}/metrics", self.metrics)]
 

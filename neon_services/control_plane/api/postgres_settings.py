@@ -72,7 +72,7 @@ async def check_for_major(services: Services, project: Project, branch_id: str, 
 
 
 async def check_for_timeline(services: Services, project_id: str, branch_id: str, timeline_id: str) -> None:
-    """The same before a restore, which may cross a major upgrade."""
+    """Check the branch's settings against the timeline's Postgres major before a restore, which may cross a major upgrade."""
     project = services.log.state.project(project_id)
     if (major := project.timeline_major(timeline_id)) != project.major_of(branch_id):
         await check_for_major(services, project, branch_id, major)
@@ -118,7 +118,9 @@ async def _check(services: Services, wanted: _Configuration, old: dict[str, str]
 
 
 def checkable(settings: dict[str, str]) -> dict[str, str]:
-    """Without an imported server's well-formed custom settings: the check would take their prefixes for libraries."""
+    """Return the settings without an imported server's well-formed custom ones, whose prefixes the check would take for
+    libraries.
+    """
     return {
         name: value
         for name, value in settings.items()

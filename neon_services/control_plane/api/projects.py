@@ -53,7 +53,7 @@ class FirstBranch(msgspec.Struct):
 
 
 class ProjectWish(msgspec.Struct):
-    """What a client may say of a project."""
+    """The requested properties of a new or updated project."""
 
     name: Annotated[str | None, about("Defaults to the ID.")] = None
     pg_version: Annotated[int | None, about("The major. Defaults to the compute hosts' newest, and cannot be changed.")] = None
@@ -164,7 +164,7 @@ def apply_wish(project: Project, wish: ProjectWish) -> None:
 
 
 def _apply_settings(project: Project, settings: dict[str, Any]) -> None:
-    """What is there takes effect; what is not, and is asked for, is refused."""
+    """Apply the supported project settings, and refuse a request that turns on an unsupported one."""
     allowed = settings.pop("allowed_ips", None)
     if allowed is not None:
         project.allowed_ips = _networks(allowed)
@@ -222,7 +222,6 @@ class ProjectHandlers:
         self._services = services
 
     def routes(self) -> list[web.RouteDef]:
-        """All of them."""
         return [
             web.get("/projects", self.list_projects),
             web.get("/projects/shared", self.shared),

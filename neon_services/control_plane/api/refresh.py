@@ -57,7 +57,7 @@ class RefreshSchedule(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _masking(project: Project, branch_id: str, rules: list[Rule], *, is_unattended: bool = False) -> Masking:
-    """Raises Refused."""
+    """Return the masking for a refresh of the branch. Raises Refused if the branch cannot be refreshed with these rules."""
     branch = project.branch(branch_id)
     root, source = project.copied_root(branch.timeline), project.branches.get(branch.source)
     if root is None or (source and project.share_copy(branch.timeline, source.timeline)):
@@ -179,7 +179,7 @@ def _swap(project: Project, branch_id: str, copy_id: str) -> None:
 
 
 async def keep_refreshing(services: Services) -> None:
-    """Until cancelled. The control plane that moves a branch's next time forward refreshes it."""
+    """Run scheduled refreshes until cancelled. The control plane that advances a branch's next refresh time runs it."""
     handlers = RefreshHandlers(services, BranchHandlers(services, EndpointHandlers(services)))
 
     async def refresh(project_id: str, branch_id: str) -> None:

@@ -36,7 +36,7 @@ Resource = TypeVar("Resource", bound=Mapping[str, object])
 
 @dataclass(frozen=True, slots=True)
 class Front:
-    """Where clients connect: every endpoint has a name in one zone, and all names lead to the proxies."""
+    """The address that clients connect to. Every endpoint has a name in one DNS zone, and all names resolve to the proxies."""
 
     zone: str
     port: int = 5432
@@ -46,7 +46,7 @@ class Front:
         return f"{endpoint_id}.{self.zone}"
 
     def uri(self, endpoint_id: str, role_name: str, password: str, database_name: str) -> str:
-        """What clients connect with. Channel binding keeps libpq from giving the password to another server."""
+        """Return a client's connection URI. Channel binding keeps libpq from giving the password to another server."""
         netloc = self.host(endpoint_id) + (f":{self.port}" if self.port != 5432 else "")
         login = f"{quote(role_name, safe='')}:{quote(password, safe='')}"
         return f"postgresql://{login}@{netloc}/{quote(database_name, safe='')}?sslmode=require&channel_binding=require"
@@ -80,7 +80,7 @@ def _counters(used: Counters) -> resources.Usage:
 
 
 def _without_empty(kind: Any, body: Resource) -> Resource:
-    """Without those optional fields of this TypedDict that are empty or false."""
+    """Return the body without those optional fields of the TypedDict that are empty or false."""
     return cast(Resource, {name: value for name, value in body.items() if value or name in kind.__required_keys__})
 
 

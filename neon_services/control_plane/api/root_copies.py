@@ -39,7 +39,7 @@ class Masking(Struct):
 
 
 class RootCopy:
-    """One creation, with its steps in their order."""
+    """The creation of one schema-only or masked branch. Its methods are the steps, in order."""
 
     _catalog: Catalog
     _source: Branch

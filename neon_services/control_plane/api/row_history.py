@@ -53,7 +53,7 @@ class TransactionBody(_RowsBody, kw_only=True):
 
 
 class UndoBody(_RowsBody, kw_only=True):
-    """It names one transaction, several, or a period."""
+    """The request to undo one transaction, several transactions, or a period."""
 
     transaction_id: Annotated[str | None, about("From the list.")] = None
     transaction_ids: Annotated[list[str], msgspec.Meta(max_length=10_000), about("In any order.")] = []
@@ -83,7 +83,7 @@ class DataDiffBody(_RowsBody):
 
 
 def history_jobs(services: Services, request: web.Request) -> HistoryJobs:
-    """Without a caller, the request is an operator's."""
+    """Return the history jobs for the request's branch. A request without a caller is an operator's."""
     project_id, branch_id, state = request.match_info["project"], request.match_info["branch"], services.log.state
     project = state.project(project_id)
     if CALLER not in request and branch_id not in project.branches:
@@ -116,7 +116,7 @@ class RowHistoryHandlers:
         ]
 
     def operator_routes(self) -> list[web.RouteDef]:
-        """For ``neon-admin``. A branch may be a name, or "-" for the default one."""
+        """Return the routes for ``neon-admin``, in which a branch may be a name, or "-" for the default branch."""
 
         def wrap(handler: _Handler) -> _Handler:
             async def answer(request: web.Request) -> web.Response:
@@ -198,7 +198,7 @@ class RowHistoryHandlers:
         return stretches, False
 
     async def _lsn_at(self, jobs: HistoryJobs, timeline: str, moment: str) -> int | None:
-        """None for a time that is no longer retained."""
+        """Return the timeline's LSN at a time, or None if that time is older than the retained history."""
         project = jobs.state.project(jobs.project_id)
         try:
             return parse_lsn(await self._services.timelines.point(jobs.state, project, timeline, None, moment))

@@ -50,7 +50,10 @@ def without_credentials(dump: str) -> str:
 
 
 def unified_diff(base: str, this: str, name: str) -> str:
-    """By a program that can be stopped: difflib holds the interpreter for minutes with some texts. Raises Refused."""
+    """Compare two texts with ``diff``, which can be stopped: difflib holds the interpreter for minutes with some texts.
+
+    Raises Refused.
+    """
     with tempfile.NamedTemporaryFile() as file:
         file.write(base.encode())
         file.flush()
@@ -73,7 +76,6 @@ class SchemaHandlers:
         self._branches = branches
 
     def routes(self) -> list[web.RouteDef]:
-        """Both."""
         branch = "/projects/{project}/branches/{branch}"
         return [web.get(f"{branch}/schema", self.schema), web.get(f"{branch}/compare_schema", self.compare)]
 

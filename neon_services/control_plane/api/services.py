@@ -48,7 +48,7 @@ def add_operation(project: Project, action: Action, *, branch: str = "", endpoin
 
 @dataclass(frozen=True, slots=True)
 class Services:
-    """Everything that handlers work with."""
+    """The parts of the control plane that API handlers use."""
 
     log: ControlLog
     nodes: NodeClient
@@ -105,7 +105,7 @@ class Services:
         ]
 
     def branch(self, project_id: str, project: Project, branch_id: str) -> resources.Branch:
-        """As the API shows it, with what the nodes have reported of it."""
+        """Return a branch as the API shows it, with the usage and lost objects that the nodes have reported."""
         found = project.branch(branch_id)
         lost = self.usage.lost_objects(project_id, project, found.timeline)
         return responses.branch(project_id, branch_id, found, project, self.usage.of(project_id), lost)
@@ -118,7 +118,10 @@ class Services:
         return catalog_of(branch, await self.timelines.catalog(state, project, branch.timeline))
 
     async def catalog_for_login(self, project_id: str, branch_id: str) -> Catalog:
-        """The same, or what the API has made while the pageserver is away: a running compute takes logins without it."""
+        """Return the branch's catalog, or the API's own records while the pageserver is unreachable.
+
+        A running compute accepts logins without its pageserver.
+        """
         try:
             async with asyncio.timeout(_LOGIN_PATIENCE_S):
                 return await self.catalog(project_id, branch_id)

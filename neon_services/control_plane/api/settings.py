@@ -46,7 +46,7 @@ class PgSettings(msgspec.Struct):
 
 
 class EndpointSettings(msgspec.Struct):
-    """What can be set when an endpoint is made or changed, and as a project's default."""
+    """The settings of a new or updated endpoint, which also serve as a project's defaults."""
 
     autoscaling_limit_min_cu: MinimumUnits | None = None
     autoscaling_limit_max_cu: MaximumUnits | None = None
@@ -92,14 +92,17 @@ def apply_settings(endpoint: Endpoint, wish: EndpointSettings) -> None:
 
 
 def preload_of(wish: PreloadWish) -> Preload:
-    """Raises Refused. Whether the libraries are available is checked with all settings (postgres_settings.py)."""
+    """Validate the names of the libraries to preload.
+
+    Raises Refused. Their availability is checked with all settings (postgres_settings.py).
+    """
     if bad := next((name for name in wish.enabled_libraries if not re.fullmatch(r"[\w-]{1,63}", name, re.ASCII)), None):
         raise Refused(422, f"preload_libraries: {bad[:80]!r} is not the name of a library")
     return Preload(wish.use_defaults, list(dict.fromkeys(wish.enabled_libraries)))
 
 
 def check_annotations(annotations: dict[str, str] | None) -> dict[str, str]:
-    """Raises Refused."""
+    """Return the annotations, or raise Refused if they are too many or too long."""
     annotations = annotations or {}
     if len(annotations) > _ANNOTATIONS_MAX or any(
         len(name) + len(value) > _ANNOTATION_MAX for name, value in annotations.items()
@@ -109,7 +112,7 @@ def check_annotations(annotations: dict[str, str] | None) -> dict[str, str]:
 
 
 def defaults_of(project: Project) -> EndpointSettings:
-    """What new endpoints of a project begin with."""
+    """Return the default settings of the project's new endpoints."""
     return msgspec.convert(project.endpoint_defaults, EndpointSettings)
 
 

@@ -38,7 +38,7 @@ _REPLACED_BY_OTHER = "it cannot be replaced by data of another branch"
 
 
 class SnapshotChange(msgspec.Struct):
-    """What can be changed."""
+    """The properties of a snapshot that an update can change."""
 
     name: str | None = None
     expires_at: Annotated[resources.Time | msgspec.UnsetType | None, about("Null removes the expiry.")] = msgspec.UNSET
@@ -51,7 +51,7 @@ class SnapshotBody(msgspec.Struct):
 
 
 class SnapshotRestoreBody(msgspec.Struct):
-    """Where a snapshot goes."""
+    """The branch to which a snapshot is restored."""
 
     name: Annotated[str | None, about("Of the new branch. Defaults to its ID.")] = None
     target_branch_id: Annotated[
@@ -61,7 +61,7 @@ class SnapshotRestoreBody(msgspec.Struct):
 
 
 class FinalizeBody(msgspec.Struct):
-    """How the branch that gives way is called from now on."""
+    """The new name of the branch that a finalized restore replaces."""
 
     name: Annotated[str | None, about("New name of the replaced branch.")] = None
 
@@ -86,7 +86,6 @@ class SnapshotHandlers:
         self._endpoints = endpoints
 
     def routes(self) -> list[web.RouteDef]:
-        """All of them."""
         snapshots, branch = "/projects/{project}/snapshots", "/projects/{project}/branches/{branch}"
         return [
             web.get(snapshots, self.list_snapshots),

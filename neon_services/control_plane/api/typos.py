@@ -40,7 +40,7 @@ def _values(decoded: msgspec.Struct) -> dict[str, object]:
 
 
 def _resembles(name: str, known: str) -> bool:
-    """Whether they differ only in case and separators, and by one edit or swap. A plural may be a field of Neon's."""
+    """Return whether two names differ only in case, separators, and one edit or swap. A plural may be a field of Neon's."""
     one, other = (re.sub("[_-]", "", text.lower()) for text in (name, known))
     if len(other) < _LETTERS_MIN or one == f"{other}s":
         return one == other

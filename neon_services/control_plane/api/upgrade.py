@@ -85,7 +85,7 @@ class UpgradeHandlers:
 
 
 class _Run:
-    """One upgrade. It adds one branch: the rehearsal, or the one that keeps the old timeline."""
+    """One major upgrade. It adds one branch: the rehearsal, or the branch that keeps the old timeline."""
 
     def __init__(self, services: Services, project_id: str, branch_id: str, wish: UpgradeBody) -> None:
         self._services, self._project_id, self._branch_id, self._wish = services, project_id, branch_id, wish
@@ -131,7 +131,7 @@ class _Run:
         return operation
 
     async def carry_out(self, operation: str) -> Refused | None:
-        """Why it has failed, which its operation says, too."""
+        """Run the upgrade. Return None on success, or else the error, which the operation records too."""
         services = self._services
         work = UpgradeWork(services.log, services.nodes, services.timelines, services.computes, (self._project_id, operation))
         lease = asyncio.create_task(work.keep_lease())

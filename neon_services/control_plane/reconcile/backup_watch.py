@@ -20,7 +20,7 @@ class BackupWatch:
         self.problems: list[Problem] = []
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Check the scheduled backups periodically, until cancelled."""
         while True:
             self.problems = await asyncio.to_thread(self._judge)
             await asyncio.sleep(_PERIOD_S)

@@ -42,7 +42,7 @@ def to_detach(project: Project, now: float) -> str | None:
 
 
 def forget_ancestor(state: State, project_id: str, timeline_id: str, generation: int) -> None:
-    """In a draft. What descends from a masked copy stays confined."""
+    """Remove a detached timeline's ancestor in a draft. A descendant of a masked copy stays confined."""
     project = state.stored_project(project_id)
     # A newer attachment may have read the index before the detach.
     if project.generation == generation and (timeline := project.timelines.get(timeline_id)):
@@ -54,7 +54,7 @@ def forget_ancestor(state: State, project_id: str, timeline_id: str, generation:
 
 
 async def shorten_chains(control_log: ControlLog, timelines: TimelineKeeper) -> None:
-    """Until cancelled."""
+    """Detach timelines from the ancestors that restores have left behind, until cancelled."""
 
     async def detach(project_id: str) -> None:
         state = await control_log.read()

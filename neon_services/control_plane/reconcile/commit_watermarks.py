@@ -34,7 +34,7 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Notes(msgspec.Struct):
-    """By timeline: the latest note, and the last one of a history that was lost."""
+    """The commit watermarks by timeline: the latest note, and the last note of a history that was lost."""
 
     latest: dict[str, Note] = {}
     lost: dict[str, Note] = {}
@@ -45,7 +45,7 @@ class Notes(msgspec.Struct):
         return next((note for note in notes if note is not None and note.lost_at < lost_at), None)
 
     def after(self, state: State, safekeepers: Iterable[Mapping[str, str]], now: float) -> "Notes":
-        """With the commit LSNs that safekeepers have told, by timeline. ``state`` was read before they were asked."""
+        """Return the notes updated with the safekeepers' commit LSNs. ``state`` was read before they were asked."""
         notes, told = Notes(), list(safekeepers)
         for _, project in state.peek():
             for timeline_id, timeline in project.timelines.items():
@@ -63,7 +63,7 @@ class Notes(msgspec.Struct):
 
 
 async def read_notes(storage: RemoteStorage) -> Notes:
-    """Raises RemoteStorageError."""
+    """Read the notes from the bucket. A missing or corrupt object counts as empty. Raises RemoteStorageError."""
     try:
         return msgspec.convert(decode_object(KEY, await storage.get(KEY)), Notes)
     except ObjectNotFound:

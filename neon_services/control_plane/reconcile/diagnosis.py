@@ -37,7 +37,7 @@ _NAMED = 3  # endpoints in one message
 
 
 class AddressNews(NamedTuple):
-    """What a proxy says of the floating address (``proxy/floating_address.py``)."""
+    """A proxy's report on the floating address (``proxy/floating_address.py``)."""
 
     at: float
     problem: str
@@ -46,7 +46,7 @@ class AddressNews(NamedTuple):
 
 @dataclass(slots=True)
 class Diagnosis:
-    """One for the control plane."""
+    """Finds the cluster's problems that make clients fail."""
 
     log: ControlLog
     nodes: NodeClient
@@ -90,12 +90,15 @@ class Diagnosis:
         return await self._look(StatusPoll(self.nodes, _TIMEOUT_S), before, self._seen[1])
 
     async def look_now(self) -> Findings:
-        """For an operator who waits: the nodes also list what they have."""
+        """Diagnose the cluster at once for a waiting operator. The nodes also list what they hold."""
         return await self._look(StatusPoll(self.nodes, self.patience_s), self.log.state, None)
 
     @property
     def patience_s(self) -> float:
-        """For a node, while an operator waits. The answer is due within 2 s when the bucket is away, perhaps with its host."""
+        """Return the timeout for a node while an operator waits.
+
+        The answer is due within 2 s when the bucket is unreachable, perhaps with its host.
+        """
         return _PROMPT_S if self.log.is_behind or self.log.is_silent else _TIMEOUT_S
 
     async def _look(self, poll: StatusPoll, before: State, inventory: Inventory | None) -> Findings:

@@ -49,7 +49,7 @@ _Waits = Iterator[tuple[str, str]]
 
 
 class Failover:
-    """One for the control plane."""
+    """Probes the nodes, and moves work off those that have failed."""
 
     def __init__(self, control_log: ControlLog, probes: Probes, computes: Computes, reconciler: Reconciler) -> None:
         self._log, self._probes, self._computes, self._reconciler = control_log, probes, computes, reconciler
@@ -66,7 +66,7 @@ class Failover:
         self.waits: dict[str, str] = {}
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Probe the nodes, fail over their work and keep standbys running, until cancelled."""
         async with asyncio.TaskGroup() as work:
             moves, standbys = Jobs(work, at_once=16, retry_s=1), Jobs(work, at_once=4, retry_s=5)
             reads, restarts = Jobs(work, at_once=1, retry_s=1), Jobs(work, at_once=4, retry_s=15)
@@ -119,7 +119,10 @@ class Failover:
 
     @property
     def _lacks_bucket(self) -> bool:
-        """Also just after its return: the fault that took it may have ended too, and the witnesses have yet to notice."""
+        """Return whether the bucket is silent or has only just returned.
+
+        The same fault may have ended for nodes too, and the witnesses have yet to notice.
+        """
         return time.monotonic() < self._bucket_silent_at + SETTLE_S
 
     def _judge(self, seen: Observations, jobs: Jobs) -> _Waits:
@@ -218,7 +221,10 @@ class Failover:
                 yield from _begin(jobs, f"endpoint {endpoint_id}", partial(self._retry, project_id, endpoint_id), "failover")
 
     def _restart_interrupted(self, jobs: Jobs) -> None:
-        """After a crash or a reboot, no client may come to wake an endpoint whose work is its scheduled jobs."""
+        """Restart the endpoints that a crash or reboot has stopped.
+
+        No client may come to wake an endpoint that only runs scheduled jobs.
+        """
         for host, endpoint_id in self._probes.take_interrupted():
             if project_id := self._project_of.get(endpoint_id):
                 jobs.begin(f"restart of endpoint {endpoint_id}", partial(self._restart, project_id, endpoint_id, host))
@@ -250,7 +256,7 @@ class Failover:
         await self._computes.relocation.end_retries(endpoint_id, endpoint.moves)
 
     def _list_endpoints(self, state: State) -> None:
-        """Only of the projects that have changed: there may be many."""
+        """Update the index of endpoints, but only for the projects that have changed, because there may be many."""
         if self._listed is state:
             return
         before, is_first, self._listed = self._listed.projects if self._listed else {}, self._listed is None, state

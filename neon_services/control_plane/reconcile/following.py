@@ -47,7 +47,7 @@ _RECORD_PERIOD_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """Of one project's following, from the log and the last report."""
+    """The status of a project's following, from the control log and the follower's last report."""
 
     state: protocol.State
     message: str
@@ -95,7 +95,7 @@ def how_to_release(follow: Follow) -> str:
 
 
 class Following(Collector):
-    """One for the control plane. Several give the same orders."""
+    """Gives the followers their orders and records their reports. Several control planes give the same orders."""
 
     def __init__(self, control_log: ControlLog, nodes: NodeClient, timelines: TimelineKeeper, followers: Followers) -> None:
         self._log, self._nodes, self._timelines, self._followers = control_log, nodes, timelines, followers
@@ -113,7 +113,7 @@ class Following(Collector):
         return self._found[1]
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Supervise the follower of each project with a source, until cancelled."""
         async with asyncio.TaskGroup() as work:
             jobs = Jobs(work, at_once=1000, retry_s=PERIOD_S)
             while True:
@@ -242,7 +242,7 @@ class Following(Collector):
             await self._change(project_id, follow, "has news", record)
 
     async def release(self, project_id: str) -> str:
-        """Have the source of a deleted project drop the slot now; what to do if it has not."""
+        """Drop a deleted project's slot at its source now. Return instructions for the operator if that fails, or else ""."""
         follow = self._log.state.projects[project_id].follow
         if follow is None or follow.is_released:
             return ""
@@ -268,7 +268,7 @@ class Following(Collector):
         return True
 
     async def _change(self, project_id: str, follow: Follow, what: str, change: Callable[[Project, Follow], object]) -> None:
-        """Unless another decision came first: then the next round looks again."""
+        """Apply a change to the following, unless another decision came first. The next round then checks again."""
 
         def decide(state: State) -> None:
             project = state.projects.get(project_id)

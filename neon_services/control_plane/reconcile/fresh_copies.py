@@ -21,7 +21,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class FreshCopyWork:
-    """Of one project, as it was read. A step does nothing if another decision has come first. All raise NeonError."""
+    """The steps of one project's fresh copy, based on the state as it was read.
+
+    A step does nothing if another decision has come first. All steps raise NeonError.
+    """
 
     control_log: ControlLog
     timelines: TimelineKeeper

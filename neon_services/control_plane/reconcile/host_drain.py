@@ -20,13 +20,11 @@ _PERIOD_S = 1.0
 
 
 class HostDrain:
-    """One for the control plane."""
-
     def __init__(self, control_log: ControlLog, nodes: NodeClient, computes: Computes) -> None:
         self._log, self._computes, self._handover = control_log, computes, Handover(control_log, nodes, computes)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Move endpoints off draining compute hosts, until cancelled."""
         async with asyncio.TaskGroup() as work:
             jobs = Jobs(work, at_once=2, retry_s=5)
             while True:

@@ -12,7 +12,10 @@ _RESTLESS_FAILOVERS, _RESTLESS_WITHIN_S, _RESTLESS_UNTIL_S = 3, 300.0, 60.0
 
 
 def broken_links(seen: Observations, own_name: str) -> Iterator[Problem]:
-    """One for each pair of machines. A node that no witness on another machine hears is down, and is reported as that."""
+    """Yield a problem for each pair of machines with a broken link.
+
+    A node that no witness on another machine hears is reported as down instead.
+    """
     nodes = {address_of(node): f"{kind.replace('_', '-')} {i}" for (kind, i), node in nodes_of(seen.state).items()}
     names = nodes | dict.fromkeys(seen.proxies, "the proxy")
     hosts = {machine_of(address_of(node)): name for name, node in seen.state.compute_hosts.items()}
@@ -50,13 +53,13 @@ def _only_others_reach(seen: Observations, for_s: float) -> set[str]:
 
 
 def behind_broken_links(seen: Observations) -> set[tuple[str, str]]:
-    """By kind and ID, the nodes that only seem down from here."""
+    """Return the kind and ID of each node that seems down from here although others reach it."""
     addresses = _only_others_reach(seen, BROKEN_S)
     return {(kind.replace("_", "-"), i) for (kind, i), node in nodes_of(seen.state).items() if address_of(node) in addresses}
 
 
 def failing_witnesses(seen: Observations) -> Iterator[Problem]:
-    """Those that answer, but not with their links. A failover may have too few witnesses without them."""
+    """Yield a problem for each witness that answers but does not report its links. Failovers may then lack witnesses."""
     witnesses = {f"safekeeper {i}": node for i, node in seen.safekeepers.items()}
     witnesses |= {f"compute host {name}": node for name, node in seen.hosts.items()}
     for name, node in witnesses.items():

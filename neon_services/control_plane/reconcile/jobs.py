@@ -19,7 +19,7 @@ class Jobs:
         self._failures: dict[str, tuple[float, str]] = {}
 
     def begin(self, what: str, job: Callable[[], Awaitable[object]]) -> bool:
-        """Whether it was begun."""
+        """Start the job unless it is running or waits for its retry. Return whether it was started."""
         if what in self._under_way or time.monotonic() < self._failures.get(what, (0, ""))[0]:
             return False
         self._under_way.add(what)
@@ -27,7 +27,7 @@ class Jobs:
         return True
 
     def failure(self, what: str) -> str:
-        """Why its last attempt failed; empty if it did not."""
+        """Return why the job's last attempt failed, or "" if it did not."""
         return self._failures.get(what, (0, ""))[1]
 
     async def _run(self, what: str, job: Callable[[], Awaitable[object]]) -> None:

@@ -13,7 +13,7 @@ PERIOD_S = 1.0
 
 
 def announce_logins(project: Project, branch_id: str) -> None:
-    """Have the running computes of a branch in a draft take its present list of logins."""
+    """Mark the branch's endpoints in a draft as changed, so that running computes get the current list of logins."""
     for endpoint in project.endpoints_of(branch_id).values():
         endpoint.version += 1
 
@@ -32,7 +32,7 @@ def is_valid(state: State, login: PersonalLogin, now: float) -> bool:
 
 
 def remove_invalid_logins(state: State, now: float) -> None:
-    """From a draft."""
+    """Remove from a draft the personal logins that have expired or are no longer allowed."""
     for key, login in list(dict.items(state.logins)):
         if not is_valid(state, login, now):
             del state.logins[key]
@@ -44,7 +44,7 @@ def remove_invalid_logins(state: State, now: float) -> None:
 
 
 async def keep_logins_current(control_log: ControlLog, reconciler: Reconciler) -> None:
-    """Until cancelled."""
+    """Remove invalid personal logins periodically, until cancelled."""
     while True:
         await asyncio.sleep(PERIOD_S)
         state, now = control_log.state, time.time()

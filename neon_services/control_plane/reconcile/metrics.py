@@ -13,13 +13,12 @@ PROBLEMS = Gauge("control_plane_problems", "Problems that neon-admin status woul
 
 
 class BranchCollector(Collector):
-    """One sample for each branch, always 1: to be joined with other metrics by tenant and timeline."""
+    """Exports a sample of 1 for each branch, to be joined with other metrics by tenant and timeline."""
 
     def __init__(self, control_log: ControlLog) -> None:
         self._log = control_log
 
     def collect(self) -> Iterator[Metric]:
-        """All branches of this moment."""
         labels = ["project", "branch", "tenant_id", "timeline_id"]
         family = GaugeMetricFamily(
             "control_plane_branch_info", "Maps each timeline to its project and branch; always 1", labels=labels

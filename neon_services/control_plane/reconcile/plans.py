@@ -87,14 +87,14 @@ class RemoveEndpoint:
 
 @dataclass(frozen=True, slots=True)
 class Detach:
-    """Have a pageserver forget a tenant that is elsewhere now."""
+    """The step that drops a tenant from a pageserver after the tenant has moved elsewhere."""
 
     pageserver: int
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteTimeline:
-    """Nobody needs it any more."""
+    """The step that deletes a timeline that is no longer needed."""
 
     timeline: str
 
@@ -106,7 +106,7 @@ class DeleteTenant:
 
 @dataclass(frozen=True, slots=True)
 class ForgetTenant:
-    """It has gone, and nothing can bring back a part of it."""
+    """The step that removes a deleted tenant from the state, once nothing can bring back a part of it."""
 
 
 _TimelineStep = CreateTimeline | CompleteTimeline | DeleteTimeline
@@ -115,7 +115,7 @@ Step = _TimelineStep | _EndpointStep | Attach | Detach | DeleteTenant | ForgetTe
 
 
 def plan(project: Project) -> list[Step]:
-    """What somebody waits for, in this order."""
+    """Return, in order, the project's steps that a client is waiting for."""
     if project.deleting:
         return []
     steps: list[Step] = [StopEndpoint(endpoint_id) for endpoint_id, endpoint in project.endpoints.items() if endpoint.must_stop]
@@ -150,7 +150,7 @@ def side_by_side(project: Project, steps: list[Step]) -> list[list[Step]]:
 
 
 def plan_later(state: State, project_id: str, seen: Seen, now: float) -> list[Step]:
-    """What can wait until the nodes that it needs are there; no step needs another.
+    """Return the steps that can wait until the nodes that they need are up. No step depends on another.
 
     ``seen`` is what nodes have said since the project was changed last, or nothing.
     """
@@ -219,7 +219,7 @@ def _corrections(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
 
 
 class _Role(Enum):
-    """What the log says of a compute that a host reports."""
+    """The role that the control log gives to a compute that a host reports."""
 
     JOB = auto()  #: runs an upgrade, fills a branch or follows a source; who has started it ends it
     PAST = auto()  #: reads at a fixed LSN, and has no entry in the log

@@ -67,7 +67,7 @@ async def enforce_quotas(control_log: ControlLog, ledger: UsageLedger, now: floa
 
 
 async def keep_quotas(control_log: ControlLog, ledger: UsageLedger, reconciler: Reconciler) -> None:
-    """Until cancelled."""
+    """Enforce the monthly quotas periodically, until cancelled."""
     while True:
         await asyncio.sleep(POLL_S)
         if await enforce_quotas(control_log, ledger, time.time()):

@@ -36,7 +36,7 @@ _NO_RATES: Rates = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """What a control plane knows of pageservers: which are gone, and which have answered just now."""
+    """A control plane's view of the pageservers: which are lost, and which have just answered."""
 
     gone: frozenset[int]
     answering: Set[int]
@@ -46,7 +46,7 @@ class Health:
 def choose_moves(
     state: State, health: Health, now: float, rates: Rates = _NO_RATES, estimates: Rates = _NO_RATES
 ) -> dict[str, int]:
-    """Where projects are to go. Without a pageserver to go to they stay.
+    """Return the new pageserver of each project that should move. A project stays if no pageserver can take it.
 
     ``estimates`` stand in while there are no ``rates``. They move no project, but keep a busy one from moving as a quiet one.
     """
@@ -106,7 +106,7 @@ def choose_moves(
 
 
 def _relief(state: State, busy: Mapping[int, list[str]], fillable: Set[int], rates: Rates) -> dict[str, int]:
-    """One move that relieves the busiest pageserver that can be relieved, or none."""
+    """Return at most one move, which relieves the busiest pageserver that can be relieved."""
     sizes, written = pageserver_sizes(state), dict.fromkeys(state.pageservers, 0.0)
     for project_id, project in state.peek() if busy else ():
         written[project.pageserver] += rates.get(project_id, 0)
@@ -129,7 +129,7 @@ def _relief(state: State, busy: Mapping[int, list[str]], fillable: Set[int], rat
 
 
 def _target_of(state: State, project: Project, load: Counter[int], unfit: frozenset[int], leaving: Set[str]) -> int:
-    """Its secondary, if possible. Raises NoRoom."""
+    """Choose the pageserver that a project moves to, preferring its secondary. Raises NoRoom."""
     secondary = state.pageservers.get(project.secondary) if project.secondary is not None else None
     if secondary is None or secondary.scheduling != "active" or secondary.host in leaving or project.secondary in unfit:
         return choose_pageserver(state, load, but=unfit, avoid_hosts=leaving)
@@ -153,7 +153,7 @@ def fail_over_tenants(state: State, rescues: Mapping[str, tuple[Project, Set[int
 
 
 def _is_worth_it(source: float, target_afterwards: float) -> bool:
-    """Both are tenants for a pageserver's size."""
+    """Return whether a move improves the balance. Both loads are in tenants per unit of pageserver size."""
     return source > target_afterwards
 
 

@@ -181,7 +181,7 @@ class Reconciler:
         FAILING_PROJECTS.set(len(self._failures))
 
     def _forget_settled(self, state: State, seen: Seen) -> None:
-        """Of the projects for which a plan could come out differently now."""
+        """Stop treating as settled the projects whose plan could come out differently now."""
         nodes, changed = (state.pageservers, state.compute_hosts), seen.changed
         if changed is None or nodes != self._settled_nodes:
             self._settled, self._settled_nodes = {}, nodes
@@ -202,7 +202,10 @@ class Reconciler:
             log.warning("endpoint of a deleted project: %s", error)
 
     async def _look_after_in_turn(self, project_id: str, project: Project, later: list[Step], *, runs: bool) -> None:
-        """After a pageserver's restart or failover all its projects have to be attached, and most of them sleep."""
+        """Reconcile a project, but queue the attachment of an idle one.
+
+        After a pageserver's restart or failover all its projects must be attached, and most are suspended.
+        """
         can_wait = not runs and not unfinished(project) and Attach(project.generation) in (*plan(project), *later)
         async with self._attachment_turns[project.pageserver].take(project_id) if can_wait else contextlib.nullcontext():
             await self._look_after(project_id, project, later)
@@ -232,7 +235,7 @@ class Reconciler:
             log.info("project %s: reconciliation succeeds again", project_id)
 
     def hurry(self) -> None:
-        """There is something to do: begin the next round now."""
+        """Begin the next round now."""
         self._hint.set()
 
     def _prefer(self, project_id: str) -> None:

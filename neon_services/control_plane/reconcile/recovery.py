@@ -131,7 +131,10 @@ class Recovery:
     async def _timeline(
         self, state: State, project_id: str, timeline_id: str, silent: dict[int, Refused]
     ) -> tuple[bool, str, float]:
-        """Whether it had to be brought back, up to where it was kept, and when it was lost last."""
+        """Recover one timeline.
+
+        Return whether it had to be restored, the LSN up to which it was kept, and when it was last lost.
+        """
         project = state.projects[project_id]
         timeline = project.timelines[timeline_id]
         path = f"/tenant/{project.tenant}/timeline/{timeline_id}"
@@ -167,7 +170,7 @@ class Recovery:
         return lost, end if lost else timeline.kept_lsn or end, lost_at
 
     async def _look(self, urls: dict[int, str], path: str, silent: dict[int, Refused]) -> dict[int, Any]:
-        """What these safekeepers have of a timeline; None for nothing. Raises Refused."""
+        """Return each safekeeper's status of a timeline, or None where the timeline is missing. Raises Refused."""
         found = {}
         for i, url in urls.items():
             if i in silent:
@@ -198,7 +201,9 @@ class Recovery:
         return [first], str(answer["kept_lsn"])
 
     async def _complete(self, state: State, project_id: str, timeline_id: str, survivors: dict[str, Any]) -> None:
-        """Have the members that outlived a majority take what is kept elsewhere, if that is more than the best of them has."""
+        """Restore the members that survived the loss of a majority from the WAL kept elsewhere, if that is more than the best
+        of them has.
+        """
         project = state.projects[project_id]
         end = await self._pageserver_end(state, project, timeline_id)
         mconf = membership_of(state, project.timelines[timeline_id])
@@ -209,13 +214,15 @@ class Recovery:
             log.warning("timeline %s had lagged at %s, and is restored up to %s", timeline_id, url, answer["kept_lsn"])
 
     async def _pageserver_end(self, state: State, project: Project, timeline_id: str) -> str:
-        """Where the pageserver is. A timeline that goes on from there needs that to be in more than its memory."""
+        """Checkpoint the timeline and return the pageserver's last record LSN. A timeline that continues from there needs that
+        LSN to be durable.
+        """
         pages = f"{self._timelines.tenant_url(state, project)}/timeline/{timeline_id}"
         await _checkpoint(self._nodes, pages)
         return str((await self._nodes.call(Scope.PAGESERVER_API, "GET", pages))["last_record_lsn"])
 
     async def _note(self, before: State, project_id: str, timeline_id: str, kept_lsn: str) -> float:
-        """Have in the log up to where a timeline was kept; when it was found to be lost."""
+        """Record in the control log the LSN up to which a timeline was kept. Return when its loss was found."""
         former_loss = before.projects[project_id].timelines[timeline_id].lost_at  # it may have been kept just as far then
 
         def note(state: State) -> float:

@@ -134,7 +134,7 @@ def delete_branch(project: Project, branch_id: str) -> None:
 
 
 def delete_recoverably(project: Project, branch_id: str, now: float, *, has_expired: bool = False) -> None:
-    """The same, but keep the branch's timeline and endpoints for a recovery, if it has any data. Raises Refused."""
+    """Delete a branch, but keep its timeline and endpoints for a recovery if it has any data. Raises Refused."""
     branch = project.branch(branch_id)
     endpoints = {i: project.endpoints[i] for i in project.public_endpoints(branch_id)}
     has_data = (project.timelines[branch.timeline].ready or branch.former_timelines) and not branch.filling
@@ -170,7 +170,7 @@ def _bring_back(state: State, project: Project, endpoints: dict[str, Endpoint]) 
 
 
 def check_unprotected(branch: Branch, consequence: str) -> None:
-    """Raises Refused for a protected branch."""
+    """Raise Refused if the branch is protected."""
     if branch.protected:
         raise Refused(
             422, f"branch {branch.name} is protected, so {consequence}: remove the protection first", Cause.BRANCH_IS_PROTECTED
@@ -198,7 +198,7 @@ def recover_project(state: State, project: Project) -> None:
 
 
 def purge_project(project: Project) -> None:
-    """Have the data of a deleted project of a draft removed. Nothing brings them back."""
+    """Mark a deleted project in a draft for the permanent removal of its data."""
     project.deleted_endpoints, project.recoverable_until, project.deleting = {}, 0, True
 
 

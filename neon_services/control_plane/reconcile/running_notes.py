@@ -34,7 +34,7 @@ async def read_running(storage: RemoteStorage) -> dict[str, list[str]] | None:
 
 
 async def keep_running(storage: RemoteStorage, probes: Probes) -> None:
-    """Until cancelled. Raises RemoteStorageError."""
+    """Keep the bucket's list of running endpoints up to date, until cancelled. Raises RemoteStorageError."""
     probes.recall(await read_running(storage) or {})
     noted: dict[str, list[str]] = {}
     for period in itertools.count():

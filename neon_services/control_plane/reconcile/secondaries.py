@@ -42,7 +42,7 @@ def choose_secondary(state: State, project: Project, answering: Set[int]) -> int
 
 
 class Secondaries:
-    """One for the control plane."""
+    """Maintains the secondary locations of all projects."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class Secondaries:
         self._log, self._nodes, self._watch, self._enabled = control_log, nodes, watch, enabled
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Maintain the secondary locations, and repair lost objects from them, until cancelled."""
         async with asyncio.TaskGroup() as work:
             jobs, repair_at = Jobs(work, at_once=4, retry_s=PERIOD_S), dict[str, float]()
             while True:

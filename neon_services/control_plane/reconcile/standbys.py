@@ -44,7 +44,7 @@ class Standbys:
         return not host.has_answered or self._seen_running_at.get(endpoint_id, -math.inf) > silent_since - _SHUTDOWN_S
 
     def keep(self, seen: Observations, jobs: Jobs) -> None:
-        """One round."""
+        """Check each wanted standby once, and start the jobs that are due for it."""
         missing, now, choices = 0, time.monotonic(), dict[tuple[int, ...], tuple[set[str], set[str]]]()
         for project_id, endpoint_id in ((project_id, i) for project_id, ids in self._wanted.items() for i in ids):
             project, what = seen.state.projects[project_id], f"standby of endpoint {endpoint_id}"

@@ -39,7 +39,7 @@ _OVERLAP_S = 60  # a reading is dated before it is counted
 
 
 async def _read(storage: RemoteStorage) -> dict[str, ProjectUsage] | None:
-    """None if it is missing or corrupt. Raises RemoteStorageError."""
+    """Read the saved usage, or return None if the object is missing or corrupt. Raises RemoteStorageError."""
     try:
         return msgspec.convert(decode_object(KEY, await storage.get(KEY)), dict[str, ProjectUsage])
     except ObjectNotFound:
@@ -60,7 +60,7 @@ def _unmeasured(project: Project, usage: ProjectUsage) -> list[str]:
 
 
 class UsageLedger:
-    """One control plane's view: the object in the bucket, and what nodes have reported since it was saved."""
+    """One control plane's view of usage: the object in the bucket, and what nodes have reported since it was saved."""
 
     def __init__(self) -> None:
         self._projects: dict[str, ProjectUsage] = {}
@@ -74,16 +74,16 @@ class UsageLedger:
         self.wal_rates = WalRates()
 
     def of(self, project_id: str) -> ProjectUsage:
-        """As last known."""
+        """Return the project's last known usage."""
         return self._projects.get(project_id) or self._projects.setdefault(project_id, ProjectUsage())
 
     def lost_objects(self, project_id: str, project: Project, timeline_id: str) -> int:
-        """Its own WAL objects, and the layers and indexes of it and its ancestors."""
+        """Count the lost objects that a timeline needs: its own WAL, and the layers and indexes of it and its ancestors."""
         lacks_index = timeline_id in self._absent.get(project_id, ())
         return self.of(project_id).lost_objects(project, timeline_id) + lacks_index + self._lost_wal.get(timeline_id, 0)
 
     def losses(self, state: State) -> Counter[str]:
-        """The same without ancestors, of all timelines that have lost any."""
+        """Count the lost objects of each timeline that has lost any, without those of its ancestors."""
         found = Counter(self._lost_wal)
         suspects = {i for i, usage in self._projects.items() for sizes in usage.timelines.values() if sizes.lost_objects}
         for project_id in sorted((suspects | {i for i, absent in self._absent.items() if absent}) & state.projects.keys()):
@@ -95,24 +95,24 @@ class UsageLedger:
         return found
 
     async def load(self, storage: RemoteStorage) -> None:
-        """At the start. Raises RemoteStorageError."""
+        """Load the saved usage when the control plane starts. Raises RemoteStorageError."""
         self._projects = await _read(storage) or {}
         self.wal_rates.estimates = dict.fromkeys(self._projects, math.inf)
 
     async def keep_polling(self, control_log: ControlLog, nodes: NodeClient, watch: NodeWatch | None = None) -> None:
-        """Until cancelled."""
+        """Poll the nodes for usage periodically, until cancelled."""
         while True:
             await self.poll(control_log.state, nodes, watch)
             await asyncio.sleep(POLL_S)
 
     async def keep_saving(self, control_log: ControlLog) -> None:
-        """Until cancelled. Raises RemoteStorageError."""
+        """Save the usage to the bucket periodically, until cancelled. Raises RemoteStorageError."""
         while True:
             await asyncio.sleep(SAVE_S * max(1, len(self._projects) / _SAVED_PER_PERIOD))
             await self.save(control_log)
 
     async def poll(self, state: State, nodes: NodeClient, watch: NodeWatch | None = None) -> None:
-        """One request to each compute host and pageserver. ``watch`` has asked the safekeepers."""
+        """Ask each compute host and pageserver once for usage. ``watch`` has already asked the safekeepers."""
         self._lost_wal = {} if watch is None else watch.latest[1].lost_wal
         asked = [self._poll_host(state, nodes, name) for name in state.compute_hosts]
         asked += [self._poll_pageserver(state, nodes, node_id) for node_id in state.pageservers]

@@ -30,7 +30,7 @@ _CLOSE_TIMEOUT_S = 2.0
 
 
 class Event(msgspec.Struct, frozen=True):
-    """One request."""
+    """The audit record of one request."""
 
     id: int  #: when it arrived, in nanoseconds
     key_id: Annotated[int, about("0 without a key.")]
@@ -59,7 +59,7 @@ def _id_of(key: str) -> int:
 
 
 class AuditLog:
-    """One control plane's writer and reader."""
+    """One control plane's writer and reader of the audit log."""
 
     def __init__(self, storage: RemoteStorage) -> None:
         self._storage = storage
@@ -69,7 +69,7 @@ class AuditLog:
         self._last_id = 0
 
     def new_id(self) -> int:
-        """For an event that begins now."""
+        """Return the ID of an event that begins now."""
         self._last_id = max(self._last_id + 1, time.time_ns())
         return self._last_id
 
@@ -110,13 +110,13 @@ class AuditLog:
                 self.record(self._written[key])
 
     async def keep_present(self) -> None:
-        """Until cancelled."""
+        """Periodically queue written events again if the bucket has lost them, until cancelled."""
         while True:
             await asyncio.sleep(_CHECK_EVERY_S)
             await self.requeue_missing()
 
     async def keep_writing(self) -> None:
-        """Until cancelled."""
+        """Write recorded events to the bucket, until cancelled."""
         while True:
             self._recorded.clear()
             await self.flush()
@@ -136,7 +136,7 @@ class AuditLog:
                 await self._storage.delete(await self._storage.list_keys(f"{PREFIX}{day}/"))
 
     async def keep_pruning(self) -> None:
-        """Until cancelled."""
+        """Prune the audit log periodically, until cancelled."""
         while True:
             await self.prune()
             await asyncio.sleep(_PRUNE_EVERY_S)

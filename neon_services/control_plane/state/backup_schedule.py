@@ -19,7 +19,7 @@ def _retention_s(item: ScheduleItem) -> int:
 
 
 def check_schedule(schedule: list[ScheduleItem], branches_limit: int) -> None:
-    """Raises Refused."""
+    """Raise Refused if the schedule is invalid or exceeds a limit."""
     if len(schedule) > ITEMS_MAX:
         raise Refused(422, f"a schedule has at most {ITEMS_MAX} entries, not {len(schedule)}")
     for number, item in enumerate(schedule):

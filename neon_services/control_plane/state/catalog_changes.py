@@ -16,7 +16,7 @@ log = logging.getLogger(__name__)
 
 
 def due_changes(branch: Branch) -> list[Change]:
-    """For the specification of the branch's compute, in order."""
+    """Return the branch's due changes in order, for the specification of its compute."""
     found = [_change(int(number), change, branch) for number, change in branch.catalog_changes.items()]
     if (takeover := branch.takeover) is not None:
         found.append(

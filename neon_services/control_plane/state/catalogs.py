@@ -21,7 +21,7 @@ SYSTEM_DATABASES = frozenset({DEFAULT_DATABASE, "template0", "template1"})
 
 @dataclass(frozen=True, slots=True)
 class Catalog:
-    """By name. ``roles`` has the system's, too: they may have passwords."""
+    """A branch's roles and databases by name. ``roles`` includes the system's roles, which may have passwords."""
 
     roles: dict[str, Role]
     databases: dict[str, Database]
@@ -33,7 +33,10 @@ class Catalog:
 
 
 def catalog_of(branch: Branch, stored: StoredCatalog | None) -> Catalog:
-    """Without ``stored``, what the API has made: the best that is known while no pageserver can tell."""
+    """Return a branch's catalog.
+
+    Without ``stored`` it has only the API's records, the best that is known while no pageserver answers.
+    """
     if stored is None:
         roles = {name: role for name, role in branch.roles.items() if role.verifier or role.no_login}
         catalog = Catalog(roles, dict(branch.databases))

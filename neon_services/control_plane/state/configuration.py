@@ -24,13 +24,16 @@ _INHERITED = frozenset(
 
 
 def libraries_of(preload: Preload | None, more_defaults: Sequence[str] = ()) -> list[str]:
-    """What Postgres loads at its start. ``more_defaults``: those of the operator's extensions."""
+    """Return the libraries that Postgres preloads. ``more_defaults`` are those of the operator's extensions."""
     preload = preload or Preload()
     return list(dict.fromkeys([*((*DEFAULT_LIBRARIES, *more_defaults) if preload.use_defaults else ()), *preload.libraries]))
 
 
 def settings_of(project: Project, endpoint: Endpoint, more_defaults: Sequence[str] = ()) -> dict[str, str]:
-    """By lower-case name. A project's defaults are checked as an endpoint without a branch."""
+    """Return an endpoint's Postgres settings by lower-case name.
+
+    A project's defaults are checked as an endpoint without a branch.
+    """
     branch = project.branches.get(endpoint.branch)
     libraries = libraries_of(endpoint.preload or project.preload, more_defaults)
     settings = {PRELOAD: ",".join(libraries)}
@@ -51,7 +54,7 @@ def settings_of(project: Project, endpoint: Endpoint, more_defaults: Sequence[st
 
 
 def inheritable_settings(project: Project, branch_id: str) -> dict[str, str]:
-    """What a copy of a branch's data takes along from its endpoint."""
+    """Return the settings that a copy of a branch's data inherits from the branch and its primary."""
     source = project.branches.get(branch_id) or project.snapshots[branch_id]
     own = [endpoint.pg_settings for endpoint in project.endpoints_of(branch_id).values() if not endpoint.read_only]
     return source.inherited_settings | {

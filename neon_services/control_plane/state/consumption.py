@@ -37,7 +37,7 @@ GRANULARITIES = {one.name: one for one in (HOURLY, DAILY, MONTHLY)}
 
 
 class Frame(msgspec.Struct, array_like=True):
-    """One hour, day or month, with the sizes at its end. It is an array because there are many."""
+    """The usage in one hour, day or month, with the sizes at its end. It is encoded as an array because there are many."""
 
     start: int
     used: Counters = Counters()
@@ -46,7 +46,7 @@ class Frame(msgspec.Struct, array_like=True):
 
 
 class History(msgspec.Struct, omit_defaults=True):
-    """Only frames in which something has changed are stored, so an idle project costs nothing."""
+    """A project's usage over time. Only frames with a change are stored, so an idle project costs nothing."""
 
     frames: dict[str, list[Frame]] = {}  #: by granularity, oldest first
 

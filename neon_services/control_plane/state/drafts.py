@@ -67,7 +67,7 @@ class _DraftMap(dict[K, V]):
     items = MutableMapping.items  # type: ignore[assignment]
 
     def patch(self) -> Document:
-        """What became different."""
+        """Return the changes to this map as a patch."""
         patch: Document = {}
         for key in self._touched:
             if key not in self:
@@ -81,12 +81,12 @@ class _DraftMap(dict[K, V]):
 
 
 def make_draft(state: State) -> State:
-    """What a rule may alter."""
+    """Return a draft of the state, which a rule may alter."""
     return State(**{name: _DraftMap(getattr(state, name)) for name in _maps_of(State)})
 
 
 def patch_of(draft: State) -> Document:
-    """What a rule has altered; empty when nothing is different."""
+    """Return a rule's changes to a draft as a patch, which is empty if nothing differs."""
     patches = {name: getattr(draft, name).patch() for name in _maps_of(State)}
     return {name: patch for name, patch in patches.items() if patch}
 

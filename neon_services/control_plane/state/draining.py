@@ -7,7 +7,7 @@ Node = Pageserver | Safekeeper | ComputeHost
 
 
 def nodes_of(state: State) -> dict[tuple[str, str], Node]:
-    """All nodes, by kind and ID."""
+    """Return all nodes by kind and ID."""
     return {
         **{("pageserver", str(i)): state.pageservers[i] for i in sorted(state.pageservers)},
         **{("safekeeper", str(i)): state.safekeepers[i] for i in sorted(state.safekeepers)},
@@ -16,7 +16,7 @@ def nodes_of(state: State) -> dict[tuple[str, str], Node]:
 
 
 def _substitutes(state: State, project: Project, kind: str, node_id: str) -> list[set[str]]:
-    """For each part of a project that is on the node, the nodes that could have it."""
+    """Return, for each part of a project on the node, the nodes that could hold that part."""
     if kind == "compute_host":
         majors = [project.major_of(one.branch) for one in project.endpoints.values() if one.compute_host == node_id]
         return [set(usable_compute_hosts(state, major)) for major in majors]

@@ -19,7 +19,7 @@ def remove_endpoint(project: Project, endpoint_id: str) -> None:
 
 
 def not_yet_stopped(project: Project, endpoint_ids: Iterable[str]) -> dict[str, str]:
-    """Those of these endpoints that are deleted and may still take commits, with their hosts."""
+    """Return the hosts of those given endpoints that are deleted but may still accept commits."""
     return {i: project.departed[i] for i in endpoint_ids if i in project.departed and i not in project.endpoints}
 
 
@@ -55,7 +55,7 @@ def move_endpoint(project: Project, endpoint_id: str, host: str, now: float) -> 
 
 
 def choose_standby_host(state: State, project: Project, endpoint_id: str, answering: Set[str], gone: Set[str]) -> str:
-    """Where an endpoint's standby is to run: in another zone if possible, and else where it is; "" when nowhere."""
+    """Choose the host of an endpoint's standby: in another zone if possible, else its current host, or "" if none fits."""
     endpoint = project.endpoints[endpoint_id]
     own = state.compute_hosts.get(endpoint.compute_host)
     if own is None or not endpoint.standby:

@@ -18,11 +18,11 @@ class Ages:
         self._read_at: dict[float, float] = {}
 
     def note(self, failovers: Iterable[float]) -> None:
-        """These have just been added to the log."""
+        """Record that these failovers have just been added to the control log."""
         now = time.monotonic()
         if new := dict.fromkeys(failovers, now):
             self._read_at = new | {at: read_at for at, read_at in self._read_at.items() if read_at > now - _REMEMBERED_S}
 
     def of(self, at: float) -> float:
-        """In seconds. Only the wall clock can tell for one from before the start of this process."""
+        """Return a failover's age in seconds. For one from before the start of this process, only the wall clock can tell."""
         return time.monotonic() - self._read_at[at] if at in self._read_at else abs(time.time() - at)

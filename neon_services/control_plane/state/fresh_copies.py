@@ -27,7 +27,10 @@ def _switch(project: Project, follow: Follow, timeline: str, now: float) -> None
 
 
 def go_back(state: State, project: Project, follow: Follow, copy: FreshCopy, lsn: str, now: float) -> None:
-    """Without ``lsn``, no state of the branch is verified. Its next compute drops the subscription."""
+    """Take the following branch back to its verified ``lsn``, which is empty if no state is verified.
+
+    The branch's next compute drops the subscription.
+    """
     if lsn:
         project.timelines[follow.timeline].verified_lsn = lsn
     _switch(project, follow, add_child(state, project, follow.timeline, lsn, now), now)
@@ -37,7 +40,7 @@ def go_back(state: State, project: Project, follow: Follow, copy: FreshCopy, lsn
 
 
 def add_copy_branch(state: State, project: Project, follow: Follow, now: float) -> None:
-    """Raises NoRoom."""
+    """Add to a draft the branch and endpoint that receive the fresh copy. Raises NoRoom."""
     assert follow.fresh_copy is not None
     main, branch_id = project.branch(follow.branch), new_id("br-")
     branch = Branch(f"fresh-copy-{branch_id}", add_child(state, project, main.timeline, "", now), now, now, owners_only=True)

@@ -18,7 +18,7 @@ def former_timelines(project: Project, branch: Branch) -> dict[str, float]:
 
 
 def timeline_at(project: Project, branch: Branch, moment: float) -> str | None:
-    """None when the branch did not exist yet, or that part of its history has expired."""
+    """Return the branch's timeline at a moment, or None if the branch did not exist yet or that history has expired."""
     for timeline, until in (*former_timelines(project, branch).items(), (branch.timeline, float("inf"))):
         if project.timelines[timeline].created_at <= moment < until:
             return timeline
@@ -56,7 +56,9 @@ def end_predecessor(project: Project, timeline: str, now: float) -> None:
 
 
 def arrival_at(project: Project, branch: Branch) -> tuple[Arrival, list[str]]:
-    """How restored data arrive at a branch, and the timelines on which it may have connected them to the outside itself."""
+    """Return how restored data arrive at a branch, and the timelines on which the branch itself may have connected them to the
+    outside.
+    """
     if not branch.source and not branch.parent:  # it is no copy of another branch
         return "move", []
     source = project.branches.get(branch.source)  # a preserved branch shares the earlier history with it

@@ -33,7 +33,7 @@ class KeyRepair:
         return f"The bucket is encrypted, with root key {' and '.join(self._roots) or 'unknown'}."
 
     async def run(self) -> None:
-        """Until cancelled. Raises RemoteStorageError."""
+        """Check the keys periodically and whenever a tenant is added, until cancelled. Raises RemoteStorageError."""
         has_new_tenant = asyncio.Event()
 
         def look() -> None:
@@ -51,7 +51,7 @@ class KeyRepair:
             self._log.listeners.discard(look)
 
     async def check(self) -> None:
-        """Raises RemoteStorageError."""
+        """Store lost data keys again, and note the projects that still lack one. Raises RemoteStorageError."""
         tenants, keyring = self._tenants(), self._storage.keyring
         self._checked = set(tenants)
         lacking = await keyring.repair({CLUSTER, *tenants})
@@ -60,7 +60,7 @@ class KeyRepair:
         await self._storage.mark()
 
     def _tenants(self, but: Container[str] = ()) -> dict[str, str]:
-        """With the names of their projects; only those that have stored something."""
+        """Return the project's name for each tenant that has stored something."""
         return {
             project.tenant: project.name
             for _, project in self._log.state.peek()

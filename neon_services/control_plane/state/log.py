@@ -60,12 +60,12 @@ class Undecided(NeonError):
 
 
 def entry_key(number: int) -> str:
-    """Where an entry is."""
+    """Return the object key of a log entry."""
     return f"{ENTRIES}{number:012d}.json"
 
 
 def number_of(key: str) -> int:
-    """Of an entry or a snapshot; 0 for another object."""
+    """Return the number in the key of an entry or a snapshot, or 0 for another object."""
     name = key.rpartition("/")[2].removesuffix(".json")
     return int(name) if name.isdecimal() else 0
 
@@ -82,7 +82,7 @@ class _Sealed(msgspec.Struct):
 
 
 def decode_object(key: str, content: bytes) -> Document:
-    """What ``encode_object`` was given. Raises CorruptionError."""
+    """Verify and decode an object that ``encode_object`` has made. Raises CorruptionError."""
     try:
         sealed = msgspec.json.decode(content, type=_Sealed)
         if crc32c.crc32c(bytes(sealed.body)) != sealed.crc32c:
@@ -124,7 +124,7 @@ async def _ignores_conditions(storage: RemoteStorage, key: str = _CHECK_KEY) -> 
 
 
 class ControlLog:
-    """One control plane's view of the log: the state as far as it has read, and the way to change it."""
+    """One control plane's view of the control log: the state as far as it has read, and the way to change that state."""
 
     def __init__(self, storage: RemoteStorage, *, writer: str, now: Callable[[], float] = time.time) -> None:
         self.storage = storage
@@ -246,7 +246,7 @@ class ControlLog:
         return self.state
 
     async def _commit(self, batch: list[Decision]) -> bool:
-        """False if it must be tried again, as when another control plane was faster."""
+        """Commit a batch of decisions. Return False if it must be retried, as when another control plane was faster."""
         is_prepared, self._prepared_until = time.monotonic() < self._prepared_until, -math.inf
         # A check of the store is billed as a write, so it runs early only while decisions do change something.
         is_same_log, is_checked = (True, True) if is_prepared else await self._look(checks_store=self._had_patch)
@@ -318,7 +318,10 @@ class ControlLog:
         return decode_object(entry_key(number), await self.storage.get(entry_key(number)))
 
     async def _write(self, number: int, entry: Document, *, is_checked: bool = False) -> bool:
-        """Whether this is now entry ``number``. Raises Undecided, whose text goes to all clients of the batch."""
+        """Try to write the entry, and return whether it is now entry ``number``.
+
+        Raises Undecided, whose text goes to all clients of the batch.
+        """
         key, content = entry_key(number), encode_object(entry)
         deadline = time.monotonic() + _WRITE_PATIENCE_S
         while True:
@@ -346,7 +349,7 @@ class ControlLog:
         return True
 
     async def _check_conditions(self, number: int) -> None:
-        """Raises Undecided, and RemoteStorageError."""
+        """Raise Undecided if the object store ignores conditional writes. Also raises RemoteStorageError."""
         if self.storage.may_ignore_conditions:
             ignores = await _ignores_conditions(self.storage, f"{_CHECK_KEY}-{number % _CHECK_KEYS}")
             self.store_problem = _UNCONDITIONAL if ignores else ""
@@ -379,7 +382,7 @@ class ControlLog:
         self._advance(number, entry, document, _state(State(), document, dict.fromkeys(document)))
 
     async def store_snapshot(self) -> None:
-        """Of the state as it is now. Raises RemoteStorageError."""
+        """Store a snapshot of the current state. Raises RemoteStorageError."""
         body: dict[str, Any] = {"number": self.number, "document": self._document}
         await self.storage.put(f"{SNAPSHOTS}{self.number:012d}.json", encode_object(body))
 

@@ -29,7 +29,10 @@ class LogCopy:
         self._saving = asyncio.Lock()
 
     async def restore(self) -> None:
-        """After the first read of the log, and before any decision. Raises NeonError, OSError."""
+        """Restore the control log from the local copy if the bucket has lost entries.
+
+        Call this after the first read of the log and before any decision. Raises NeonError, OSError.
+        """
         try:
             copy = decode_object(str(self._path), self._path.read_bytes())
         except FileNotFoundError:
@@ -50,7 +53,7 @@ class LogCopy:
         await self._log.read()
 
     async def run(self) -> None:
-        """Until cancelled. Raises OSError."""
+        """Save the copy whenever the log changes, until cancelled. Raises OSError."""
         changed = asyncio.Event()
         self._log.listeners.add(changed.set)
         try:
@@ -63,7 +66,7 @@ class LogCopy:
             self._log.listeners.discard(changed.set)
 
     async def save(self) -> None:
-        """Raises OSError."""
+        """Write the state to disk if it is newer than the saved copy. Raises OSError."""
         async with self._saving:
             if self._log.number > self._saved:
                 number, entry = self._log.recent[-1]

@@ -18,7 +18,7 @@ PERIOD_S = 3600.0
 
 
 async def prune(storage: RemoteStorage) -> None:
-    """Raises RemoteStorageError."""
+    """Delete old entries from before the first snapshot, if at least two snapshots are intact. Raises RemoteStorageError."""
     snapshots = [key for key in await storage.list_keys(SNAPSHOTS) if number_of(key)]
     first, cutoff = number_of(snapshots[0]) if snapshots else 0, time.time() - KEPT_S
     old = [one.key for one in await storage.list_objects(ENTRIES) if 0 < number_of(one.key) < first and one.modified_s < cutoff]
@@ -36,7 +36,7 @@ async def _is_intact(storage: RemoteStorage, key: str) -> bool:
 
 
 async def keep_pruning(storage: RemoteStorage) -> None:
-    """Until cancelled. Raises RemoteStorageError."""
+    """Prune the control log periodically, until cancelled. Raises RemoteStorageError."""
     while True:
         await asyncio.sleep(PERIOD_S)
         await prune(storage)

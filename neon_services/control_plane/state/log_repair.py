@@ -34,7 +34,10 @@ class LogRepair:
         self._valid: set[StoredObject] = set()  # each version of an object is read once
 
     async def run(self) -> None:
-        """Until cancelled. Raises NeonError, so that its supervisor counts the failure for the alert."""
+        """Check the control log periodically, until cancelled.
+
+        Raises NeonError, so that the supervisor counts the failure for the alert.
+        """
         while True:
             try:
                 await self.check()
@@ -48,7 +51,10 @@ class LogRepair:
             self._log.differs.clear()
 
     async def check(self) -> None:
-        """Raises CorruptionError, RemoteStorageError."""
+        """Write back the missing or corrupt objects that a new control plane would need.
+
+        Raises CorruptionError, RemoteStorageError.
+        """
         number = self._log.number
         snapshots = await self._numbered(SNAPSHOTS)
         first = max((n for n in snapshots if n <= number), default=1)

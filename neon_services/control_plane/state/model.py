@@ -43,7 +43,7 @@ Action = Literal[
 
 
 class Missing(NeonError):
-    """There is no such object. The text names it."""
+    """A requested object does not exist. The message names the object."""
 
 
 class Refused(NeonError):
@@ -59,7 +59,7 @@ class _Part(msgspec.Struct, omit_defaults=True):
 
 
 class Pageserver(_Part):
-    """Where a pageserver listens, and whether it gets more tenants."""
+    """A registered pageserver: where it listens, and whether it accepts more tenants."""
 
     host: str
     port: int
@@ -74,7 +74,7 @@ class Pageserver(_Part):
 
 
 class Safekeeper(_Part):
-    """Where a safekeeper listens, and whether it gets more timelines."""
+    """A registered safekeeper: where it listens, and whether it accepts more timelines."""
 
     host: str
     port: int
@@ -85,7 +85,7 @@ class Safekeeper(_Part):
 
 
 class ComputeHost(_Part):
-    """Where the agent of a compute host listens, and whether it gets more endpoints."""
+    """A registered compute host: where its agent listens, and whether it accepts more endpoints."""
 
     url: str
     pg_versions: list[int]
@@ -148,7 +148,7 @@ class Database(_Part):
 
 
 class CatalogChange(_Part):
-    """What the next start of a compute, or the running one, must do to roles or databases.
+    """A change to roles or databases that the running compute, or the next one to start, must apply.
 
     Postgres may still refuse a ``tentative`` change, so it carries its role or database itself. That of any other change is
     in its branch already.
@@ -169,7 +169,7 @@ class CatalogChange(_Part):
 
 
 class Takeover(_Part):
-    """What a compute must do before clients connect to data that came from another branch or time.
+    """The work that a compute must do before clients connect to data that came from another branch or time.
 
     The fields have the meanings of those in ``protocols.catalogs.Change``.
     """
@@ -190,7 +190,7 @@ class Preload(_Part):
 
 
 class ScheduleItem(_Part):
-    """One entry of a schedule of snapshots, as the client gave it (backup_schedule.py)."""
+    """One entry of a snapshot schedule, as the client gave it."""
 
     frequency: Annotated[str, about("hourly, daily, weekly, monthly or yearly.")]
     hour: Annotated[int | None, about("From 0, the default, to 23, in UTC.")] = None
@@ -208,7 +208,7 @@ class Filling(_Part):
 
     @property
     def job_id(self) -> str:
-        """Its id on a compute host."""
+        """Return the ID of the copy job on a compute host."""
         return f"copy-{self.source[:16]}"
 
 
@@ -255,7 +255,7 @@ class Branch(_Part):
     refresh_error: str = ""  # of the last attempt
 
     def next_number(self) -> int:
-        """For a change that comes after all that are due."""
+        """Return the number for a change that comes after all due changes."""
         newest = max(map(int, self.catalog_changes), default=0)
         return max(newest + 1, self.takeover.number + 1 if self.takeover else 0, time.time_ns() // 1000)
 
@@ -306,7 +306,7 @@ class Endpoint(_Part):
 
     @property
     def reserved_units(self) -> float:
-        """What it is guaranteed while it runs."""
+        """Return the compute units that the endpoint is guaranteed while it runs."""
         return self.compute_units_min if self.reserves else 0
 
 
@@ -356,7 +356,7 @@ _Allowance = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a project may use, in Neon's fields. 0 is no limit."""
+    """The limits on a project's usage, in Neon's fields. 0 means no limit."""
 
     active_time_seconds: Annotated[_Allowance, about("For a calendar month in UTC, as the next three. 0 is no limit.")] = 0
     compute_time_seconds: _Allowance = 0
@@ -425,7 +425,7 @@ class Project(_Part):
         return follow is not None and not (follow.stopped or follow.ended_at or self.recoverable_until or self.deleting)
 
     def follow_of(self, branch_id: str) -> Follow | None:
-        """Of a branch that has a source, and has not been cut over."""
+        """Return the branch's following, or None unless the branch has a source and has not been cut over."""
         return self.follow if self.follow and self.follow.branch == branch_id and not self.follow.ended_at else None
 
     def takes_outside_wal(self, branch_id: str) -> bool:
@@ -434,7 +434,7 @@ class Project(_Part):
         return follow is not None and not follow.is_logical
 
     def refuse_if_following(self, branch_id: str, consequence: str) -> None:
-        """Raises Refused."""
+        """Raise Refused if the branch follows an outside Postgres, or receives a fresh copy of one."""
         if self.follow_of(branch_id) or (self.follow and self.follow.fresh_copy and self.follow.subscriber == branch_id):
             name = self.branches[branch_id].name
             raise Refused(
@@ -490,11 +490,11 @@ class Project(_Part):
         self.upgrade = None
 
     def branch(self, branch_id: str) -> Branch:
-        """Raises Missing."""
+        """Return the branch with this ID. Raises Missing."""
         return _find(self.branches, branch_id, "branch")
 
     def endpoint(self, endpoint_id: str) -> Endpoint:
-        """Raises Missing."""
+        """Return the endpoint with this ID. Raises Missing."""
         return _find(self.endpoints, endpoint_id, "endpoint")
 
     def default_branch(self) -> str:
@@ -530,7 +530,7 @@ class Project(_Part):
             operation.finished_at, operation.error, operation.error_status = time.time(), error, status
 
     def forget_old_operations(self) -> None:
-        """In a draft."""
+        """Drop from a draft the finished operations that are older than the newest ``OPERATIONS_KEPT``."""
         for oldest in list(self.operations)[:-OPERATIONS_KEPT]:
             if self.operations[oldest].finished_at:
                 del self.operations[oldest]
@@ -540,7 +540,7 @@ class Project(_Part):
         return [*self.branches.values(), *self.snapshots.values(), *(one.branch for one in self.deleted_branches.values())]
 
     def recoverable_until_of(self, deleted: DeletedBranch) -> float:
-        """When the data of a deleted branch are removed."""
+        """Return the time at which the data of a deleted branch are removed."""
         return deleted.deleted_at + max(BRANCH_RECOVERY_WINDOW_S, self.history_retention_s)
 
     def is_exhausted(self, now: float) -> bool:
@@ -562,7 +562,7 @@ class Project(_Part):
 
 
 class State(_Part):
-    """Everything."""
+    """The whole state of the control plane."""
 
     pageservers: dict[int, Pageserver] = {}
     safekeepers: dict[int, Safekeeper] = {}
@@ -575,11 +575,11 @@ class State(_Part):
     logins: dict[str, PersonalLogin] = {}  # by branch and name
 
     def peek(self) -> ItemsView[str, Project]:
-        """All projects, to look at only: what a rule alters in a draft it takes out by its id."""
+        """Return all projects for reading only. A rule must look up by ID any project that it alters in a draft."""
         return dict.items(self.projects)  # and not those of a draft, which copies what it gives out
 
     def project(self, project_id: str) -> Project:
-        """Raises Missing, also for a project that a client has deleted."""
+        """Return the project with this ID. Raises Missing, also for a project that a client has deleted."""
         project = self.stored_project(project_id)
         if project.recoverable_until:
             raise Missing(

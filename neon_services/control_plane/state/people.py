@@ -27,7 +27,7 @@ class ApiKey(msgspec.Struct, omit_defaults=True):
 
     @property
     def is_narrow(self) -> bool:
-        """Whether it has a limit that releases before 0.4.0 would ignore."""
+        """Return whether the key has a limit that releases before 0.4.0 would ignore."""
         return bool(self.role or self.expires_at or self.branch or self.user)
 
 
@@ -62,7 +62,7 @@ class PersonalLogin(msgspec.Struct, omit_defaults=True):
 
 
 class LoginChange(msgspec.Struct, omit_defaults=True):
-    """What a compute must do to the role of a personal login."""
+    """The change that a compute must apply to the role of a personal login."""
 
     verifier: str
     member_of: str

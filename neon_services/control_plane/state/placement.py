@@ -15,22 +15,22 @@ _CORES_OF_A_SMALL_PAGESERVER = 4
 
 
 class NoRoom(NeonError):
-    """No node may take it. The text says what to add."""
+    """No node can take the new work. The message says what to add."""
 
 
 def tenants_by_pageserver(state: State) -> Counter[int]:
-    """How many tenants each has. One that has moved for its WAL still counts where it was."""
+    """Count each pageserver's tenants. A tenant that has moved because of its WAL rate still counts where it was."""
     return Counter(one.counted_on if one.counted_on in state.pageservers else one.pageserver for _, one in state.peek())
 
 
 def timelines_by_safekeeper(state: State) -> Counter[int]:
-    """How many timelines each has."""
+    """Count each safekeeper's timelines."""
     timelines = chain.from_iterable(project.timelines.values() for _, project in state.peek())
     return Counter(chain.from_iterable(timeline.safekeepers for timeline in timelines))
 
 
 def units_by_compute_host(state: State) -> Counter[str]:
-    """How many compute units all endpoints of each have together."""
+    """Sum the compute units of each host's endpoints."""
     units: Counter[str] = Counter()
     for _, project in state.peek():
         for endpoint in project.endpoints.values():
@@ -39,7 +39,7 @@ def units_by_compute_host(state: State) -> Counter[str]:
 
 
 def pageserver_sizes(state: State) -> dict[int, float]:
-    """How many small pageservers each counts as, by its share of its host's cores.
+    """Return how many small pageservers each pageserver counts as, by its share of its host's cores.
 
     All count alike while one that runs has not told its cores, so that a rolling upgrade moves nothing.
     """
@@ -82,7 +82,7 @@ def choose_safekeepers(state: State) -> list[int]:
 
 
 def choose_substitute(state: State, members: list[int], load: Counter[int]) -> int:
-    """One more safekeeper beside these members. Raises NoRoom."""
+    """Choose one more safekeeper beside these members. Raises NoRoom."""
     zones = Counter(state.safekeepers[node_id].zone for node_id in members)
     usable = {i: node for i, node in state.safekeepers.items() if node.scheduling == "active" and i not in members}
     if not usable:
@@ -93,13 +93,13 @@ def choose_substitute(state: State, members: list[int], load: Counter[int]) -> i
 
 
 def usable_compute_hosts(state: State, pg_version: int) -> list[str]:
-    """Those that accept endpoints of this major."""
+    """Return the compute hosts that accept endpoints of this Postgres major."""
     hosts = state.compute_hosts.items()
     return [name for name, host in hosts if host.scheduling == "active" and pg_version in host.pg_versions]
 
 
 def upgrade_hosts(state: State, project: Project, upgrade: Upgrade) -> list[str]:
-    """Those that can run pg_upgrade, the host of the branch's primary first. Raises Refused when there is none."""
+    """Return the hosts that can run pg_upgrade, the host of the branch's primary first. Raises Refused if there is none."""
     old, new = project.timeline_major(upgrade.source), upgrade.pg_version
     both = set(usable_compute_hosts(state, old)) & set(usable_compute_hosts(state, new))
     if not both:

@@ -50,14 +50,14 @@ class Caller:
 
     @property
     def may_delegate(self) -> bool:
-        """Whether it may create keys and grant roles, which could outlive the limits of a key."""
+        """Return whether the caller may create keys and grant roles, which could escape the limits of a key."""
         return self.key is None or not (self.key.is_narrow or self.key.project or self.key.read_only)
 
     def __str__(self) -> str:
         return f"the API key {self.key.name!r}" if self.key else f"user {self.name}"
 
     def level_in(self, project_id: str, project: Project | None) -> Level:
-        """Its role in a project; without one, in the cluster."""
+        """Return the caller's role in a project, or in the cluster if there is no project."""
         levels = [self._level_of_key(self.key, project_id)] if self.key else []
         levels += [self._level_of_user(self.user, project)] if self.user else []
         return min(levels, key=_RANKS.__getitem__)
@@ -77,7 +77,7 @@ class Caller:
         return max(granted, key=_RANKS.__getitem__, default="member")
 
     def require(self, needed: str, project_id: str, project: Project | None, action: str = "this request") -> None:
-        """Raises Refused."""
+        """Raise Refused unless the caller has at least the needed role."""
         level = self.level_in(project_id, project)
         if covers(level, needed):
             return
@@ -102,12 +102,12 @@ class Caller:
         return True
 
     def require_sight(self, project: Project, branch_id: str) -> None:
-        """Raises Refused."""
+        """Raise Refused if the caller's key is limited to other branches."""
         if not self.sees(project, branch_id):
             raise Refused(403, f"{self} is for branch {self.branch} and its descendants only")
 
     def require_use(self, project_id: str, project: Project, branch_id: str, *, may_be_masked: bool = False) -> None:
-        """Raises Refused unless the caller may read and change a branch or snapshot. The handler reports a missing one.
+        """Raise Refused unless the caller may read and change a branch or snapshot. The handler reports a missing one.
 
         ``may_be_masked``: the request gets no more than a copy under the approved masking rules would have.
         """
@@ -125,7 +125,7 @@ class Caller:
 
 
 def caller_of(state: State, caller_id: str, now: float) -> Caller | None:
-    """None if the key is revoked or has expired, or the user is removed."""
+    """Return the caller with this ID, or None if the key is revoked or has expired, or the user is removed."""
     key = state.api_keys.get(caller_id) or state.narrow_keys.get(caller_id)
     user = state.users.get(caller_id if key is None else key.user)
     if user is None and (key is None or key.user):
@@ -134,7 +134,7 @@ def caller_of(state: State, caller_id: str, now: float) -> Caller | None:
 
 
 def all_keys(state: State) -> dict[str, ApiKey]:
-    """Of both tables, to look at only."""
+    """Return the API keys of both tables, for reading only."""
     return dict([*dict.items(state.api_keys), *dict.items(state.narrow_keys)])
 
 

@@ -37,12 +37,12 @@ def new_api_key() -> str:
 
 
 def api_key_hash(key: str) -> str:
-    """What is kept of an API key. It has 285 random bits, so one round is enough."""
+    """Return the stored hash of an API key. A key has 285 random bits, so one round is enough."""
     return hashlib.sha256(key.encode()).hexdigest()
 
 
 def scram_verifier(password: str) -> str:
-    """What Postgres stores of a password (RFC 5803)."""
+    """Return the SCRAM verifier that Postgres stores for a password (RFC 5803)."""
     return _scram_verifier(password, os.urandom(16), _SCRAM_ITERATIONS)
 
 
@@ -66,7 +66,7 @@ class PasswordSeal:
 
     @classmethod
     def read(cls, path: Path) -> "PasswordSeal":
-        """Raises ConfigError."""
+        """Load the encryption key from a file. Raises ConfigError."""
         try:
             key = bytes.fromhex(path.read_text().strip())
         except OSError as error:
@@ -83,7 +83,7 @@ class PasswordSeal:
         return base64.b64encode(nonce + self._cipher.encrypt(nonce, password.encode(), role.encode())).decode()
 
     def open(self, sealed: str, role: str) -> str:
-        """Raises NeonError when it was sealed with another key."""
+        """Decrypt a role's password. Raises NeonError if it was encrypted with another key."""
         content = base64.b64decode(sealed)
         try:
             return self._cipher.decrypt(content[:_NONCE_BYTES], content[_NONCE_BYTES:], role.encode()).decode()

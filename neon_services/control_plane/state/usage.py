@@ -13,7 +13,7 @@ from neon_services.protocols.usage import METER_LIFE_S, Counters, Meter, Timelin
 
 
 class ProjectUsage(msgspec.Struct, omit_defaults=True):
-    """Since the project's creation."""
+    """A project's usage since its creation."""
 
     total: Counters = Counters()  #: including deleted branches
     branches: dict[str, Counters] = {}
@@ -43,11 +43,11 @@ class ProjectUsage(msgspec.Struct, omit_defaults=True):
         self.timelines[timeline_id] = found
 
     def sizes(self, project: Project) -> dict[str, TimelineUsage]:
-        """Of the timelines that exist, as far as known."""
+        """Return the known sizes of the project's existing timelines."""
         return {i: self.timelines[i] for i, one in project.timelines.items() if i in self.timelines and not one.deleted_at}
 
     def lost_objects(self, project: Project, timeline_id: str) -> int:
-        """Of a timeline and its ancestors."""
+        """Count the lost objects of a timeline and its ancestors."""
         total = 0
         while timeline_id in project.timelines:
             total += self.timelines[timeline_id].lost_objects if timeline_id in self.timelines else 0

@@ -13,7 +13,7 @@ SESSIONS_MAX = 50  #: of one key or user
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What a provider has said of a person."""
+    """A person's identity, as the OIDC provider has reported it."""
 
     issuer: str
     subject: str
@@ -43,7 +43,7 @@ def add_session(holder: ApiKey | User, digest: str, now: float, until: float) ->
 
 
 def remove_user(state: State, user_id: str) -> None:
-    """With all that would give the person rights again after another sign-in."""
+    """Remove a user, and everything that would give the person rights again after another sign-in."""
     del state.users[user_id]
     name = grantee(user_id=user_id)
     for project_id in [i for i, project in state.peek() if name in project.grants]:

@@ -83,7 +83,7 @@ class RevokedOrganizationKey(_KeyResult):
 
 
 def make_key(secret: str, wish: KeyBody) -> ApiKey:
-    """Raises Refused."""
+    """Build the stored API key from its secret and the request's body. Raises Refused for invalid limits."""
     # An unset variable of a script must not widen a key. Released consoles send an empty project for a key without one.
     if wish.branch_id == "" or (wish.project_id == "" and (wish.role or wish.expires_at)):
         raise Refused(422, "the key's project or branch is empty: give an ID, or leave it out for a key without that limit")
@@ -134,7 +134,7 @@ async def save_key_uses(services: Services) -> None:
 
 
 async def keep_saving_key_uses(services: Services) -> None:
-    """Until cancelled. An entry for each request would cost a write to the bucket."""
+    """Save the API keys' last uses periodically, until cancelled. An entry per request would cost a write to the bucket."""
     while True:
         await asyncio.sleep(SAVE_USES_S)
         await save_key_uses(services)

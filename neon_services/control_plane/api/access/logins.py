@@ -48,7 +48,7 @@ class LoginResult(resources.Operations):
 
 
 def login_name(caller: Caller) -> str:
-    """It tells a reader of pg_stat_activity who it is. The ID keeps people of one name apart."""
+    """Return a role name that identifies the caller in pg_stat_activity. The ID keeps people of the same name apart."""
     readable = re.sub("[^a-z0-9]+", "_", caller.name.partition("@")[0].lower())[:30].strip("_")
     return "_".join(filter(None, (PREFIX.rstrip("_"), readable, caller.user_id.replace("-", "")[:12] or f"key{caller.id}")))
 

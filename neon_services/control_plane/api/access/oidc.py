@@ -47,7 +47,7 @@ def challenge_of(verifier: str) -> str:
 
 
 class Provider:
-    """Its methods raise Refused, with a text for the person who is signing in."""
+    """The client of one OIDC provider. Its methods raise Refused, with a message for the person who is signing in."""
 
     def __init__(self, settings: OidcSettings) -> None:
         self.settings = settings

@@ -76,7 +76,7 @@ class MemberBody(msgspec.Struct):
 
 
 def check_organization(request: web.Request) -> None:
-    """Raises Refused."""
+    """Raise Refused if the path names another organization than the cluster's only one."""
     if (name := request.match_info.get("org", ORGANIZATION)) != ORGANIZATION:
         raise Refused(404, f"organization {name} does not exist: this cluster's only one is {ORGANIZATION}")
 
@@ -87,7 +87,7 @@ def email_of(user_id: str, user: User) -> str:
 
 
 def find_user(state: State, user_id: str) -> User:
-    """Raises Refused."""
+    """Return the user with this ID. Raises Refused if there is none."""
     if user_id not in state.users:
         raise Refused(404, f"user {user_id} does not exist: a user must sign in once, and is then listed among the members")
     return state.users[user_id]

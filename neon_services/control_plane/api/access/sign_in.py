@@ -33,7 +33,7 @@ _STATE_MAX = 512
 
 
 class _Client(msgspec.Struct):
-    """What one of our clients has asked for."""
+    """The authorization request of the console or the CLI."""
 
     client_id: str
     redirect_uri: str
@@ -42,7 +42,7 @@ class _Client(msgspec.Struct):
 
 
 class _Attempt(msgspec.Struct):
-    """In the browser's cookie, while the person is at the provider."""
+    """A sign-in in progress, kept in the browser's cookie while the person is at the provider."""
 
     until: float
     client: _Client
@@ -210,7 +210,7 @@ class SignIn:
         return sealed.translate(str.maketrans("+/=", "-_."))
 
     def _open(self, text: str, kind: type[_Sealed]) -> _Sealed | None:
-        """None if it is forged or has expired."""
+        """Decrypt and decode a sealed value. Return None if the value is forged or has expired."""
         try:
             content = self._services.seal.open(text.translate(str.maketrans("-_.", "+/=")), _purpose(kind))
         except (NeonError, ValueError):
@@ -220,7 +220,10 @@ class SignIn:
 
 
 def _purpose(kind: type) -> str:
-    """The same key seals passwords under their roles' names, which cannot contain a zero byte."""
+    """Return the associated data for sealing this type.
+
+    The same key seals passwords under their roles' names, which cannot contain a zero byte.
+    """
     return f"\0sign-in{kind.__name__}"
 
 

@@ -69,7 +69,7 @@ Method = Literal["physical", "logical"]
 
 
 class NewLogin(Login, frozen=True):
-    """How to reach the source."""
+    """The connection parameters of the source."""
 
     sslmode: Annotated[SslMode | None, about("Defaults to require, and on loopback to prefer.")] = None  # type: ignore[assignment]
 
@@ -150,7 +150,7 @@ def _check_login(login: Login) -> None:
 
 
 def _refusal(follow: Follow, report: Report) -> str:
-    """What stops a cutover, and does not end by waiting."""
+    """Return the obstacle to a cutover that waiting will not remove, or ""."""
     if report.comparison is None:
         return _OLD_FOLLOWER if follow.is_logical else ""
     if report.comparison.different and report.comparison.state != "running":
@@ -160,7 +160,10 @@ def _refusal(follow: Follow, report: Report) -> str:
 
 
 class FollowWork:
-    """For ``/api/v2`` and for neon-admin. All raise Refused, Missing, NodeError, NoRoom."""
+    """The operations on following projects that ``/api/v2`` and neon-admin share.
+
+    All raise Refused, Missing, NodeError, NoRoom.
+    """
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -373,7 +376,7 @@ class FollowWork:
         return [refusal, *warnings] if refusal else warnings
 
     async def _judge(self, project_id: str, project: Project) -> tuple[str, list[str]]:
-        """What a physical cutover would lose without the operator's consent, and the warnings."""
+        """Return what a physical cutover would lose without the operator's consent, and the warnings."""
         follow = latest(self._services, project_id, _follow_of(project))
         survey = follow.survey or Survey()
         if not follow.is_logical:  # the follower's last look at the source may be minutes old

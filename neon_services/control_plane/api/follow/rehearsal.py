@@ -19,7 +19,7 @@ _LIFE_S = 600.0  # the branch expires if this control plane dies
 
 
 async def rehearse(services: Services, project_id: str, follow: Follow, settings: dict[str, str]) -> str:
-    """What has failed; empty if a compute starts, the API changes roles, and the owner logs in."""
+    """Rehearse the cutover and return what failed, or "" if a compute starts, the API changes roles, and the owner logs in."""
     branch_id = new_id("br-")
 
     def create(state: State) -> str:

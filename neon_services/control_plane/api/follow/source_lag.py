@@ -98,7 +98,10 @@ async def whole_state(services: Services, project_id: str, asked: Point, *, is_e
 
 
 async def with_lag(services: Services, project_id: str, point: Point, moment: str | None, reason: str) -> Point:
-    """For a branch that is behind its source. Raises Refused for a moment that has not arrived."""
+    """Check a point of a branch that lags behind its source.
+
+    The latest point gets a warning, and a time that has not arrived yet raises Refused.
+    """
     state = services.log.state
     project, complete_at = state.project(project_id), services.followers.heard(project_id).complete_at
     if project.follow is not None and not project.follow.is_logical:  # else its commits have the times of their arrival

@@ -16,7 +16,7 @@ _OF_EARLIER_RELEASES = SOURCE_SETTINGS[:10]
 
 
 def latest(services: Services, project_id: str, follow: Follow) -> Follow:
-    """With what the follower has reported, and the log may lack yet."""
+    """Return a copy of ``follow`` with the follower's latest report, which the control log may still lack."""
     note_source(follow := replace(follow), services.followers.heard(project_id).report)
     return follow
 
@@ -34,7 +34,10 @@ def take_latest(project: Project, seen: Follow) -> None:
 
 
 async def update_project(services: Services, project_id: str) -> None:
-    """Before a branch is made. Raises Refused for settings with which no compute starts, NodeError."""
+    """Give the project its source's current settings and roles before a branch is created.
+
+    Raises Refused for settings with which no compute starts, and NodeError.
+    """
 
     def update(state: State) -> None:
         if (project := state.project(project_id)).follow is not None:

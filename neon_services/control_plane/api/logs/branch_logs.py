@@ -56,7 +56,7 @@ class LogQuery(msgspec.Struct):
         )
 
     def window(self, default: str) -> tuple[float, float]:
-        """Raises Refused."""
+        """Return the start and end of the queried period. Raises Refused if they are invalid."""
         if self.since and self.start_time:
             raise Refused(422, "give since or start_time, not both")
         try:
