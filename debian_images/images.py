@@ -43,7 +43,10 @@ LISTS_MAX_AGE_S = 24 * 3600
 
 @dataclass(frozen=True)
 class Image:
-    """What a host boots from: ``lowers``, read-only overlayfs layers, topmost first; and the repository it sees at /srv/apt."""
+    """The image that a host boots from.
+
+    ``lowers`` are read-only overlayfs layers, topmost first, and ``mirror`` is the repository at /srv/apt.
+    """
 
     suite: str
     lowers: tuple[Path, ...]
@@ -51,7 +54,7 @@ class Image:
 
 
 def default_state() -> Path:
-    """Where images, and the lab's disks, are kept: LAB_STATE, or ``.cache/lab`` in the clone."""
+    """Return the directory of images and the lab's disks: LAB_STATE, or ``.cache/lab`` in the clone."""
     return Path(os.environ.get("LAB_STATE") or Path(__file__).resolve().parent.parent / ".cache/lab").absolute()
 
 
@@ -183,7 +186,7 @@ def _finish_mirror(scratch: Path) -> None:
 
 
 def _index_entry(deb: Path) -> str:
-    """One stanza of an apt repository's Packages file."""
+    """Return a package's stanza for an apt repository's Packages file."""
     fields = sh("dpkg-deb", "--field", deb).stdout.rstrip("\n")
     checksum = hashlib.sha256(deb.read_bytes()).hexdigest()
     return f"{fields}\nFilename: ./{deb.name}\nSize: {deb.stat().st_size}\nSHA256: {checksum}\n\n"

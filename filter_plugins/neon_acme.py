@@ -25,7 +25,7 @@ def derived_key(secret: str, *context: object) -> str:
 
 
 def newest_chain(copies: Sequence[str], key: str) -> str:
-    """Of files as slurp returns them, the newest certificate for this key that has not expired. Empty if there is none."""
+    """Return the newest unexpired certificate for this key among files as slurp returns them, or "" if there is none."""
     public_key, usable = load_pem_private_key(key.encode(), None).public_key(), []
     for chain in map(base64.b64decode, copies):
         try:
@@ -38,7 +38,7 @@ def newest_chain(copies: Sequence[str], key: str) -> str:
 
 
 def _faults(variables: Mapping[str, Any]) -> Iterator[str]:
-    """No message quotes the environment, which is secret."""
+    """Yield the faults of one host's ACME variables. No message quotes the environment, which is secret."""
     provider, email, environment, server, _ = (variables.get(_PREFIX + name) for name in _NAMES)
     if not provider:
         return
@@ -59,7 +59,7 @@ def _faults(variables: Mapping[str, Any]) -> Iterator[str]:
 
 
 def problems(groups: Mapping[str, list[str]], hostvars: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """Each message names the variable, what is wrong, and the repair."""
+    """Return the problems of the ACME variables. Each message names the variable, what is wrong, and the fix."""
     hosts = [hostvars[host] for group in ("control_plane", "proxies", "computes") for host in groups.get(group, [])]
     if not any(variables.get(f"{_PREFIX}provider") for variables in hosts):
         return []

@@ -46,7 +46,7 @@ _DEPRECATED_VARIABLES = {
 
 @functools.cache
 def variables() -> frozenset[str]:
-    """All that the roles take from an inventory."""
+    """Return the names of all variables that the roles take from an inventory."""
     specs = (yaml.safe_load(path.read_text())["argument_specs"] for path in _ROLES.glob("*/meta/argument_specs.yml"))
     return frozenset(name for spec in specs for entry in spec.values() for name in entry.get("options") or ())
 
@@ -77,7 +77,7 @@ def _project_keys(projects: Any) -> Iterator[str]:
 
 
 def misspelled(groups: Groups, hostvars: HostVars) -> list[str]:
-    """One message for each variable or group that is nearly one of ours, and so would be ignored."""
+    """Return a message for each variable or group that is nearly one of ours, and so would be ignored."""
     hosts = groups.get("all", [])
     listed = (hostvars[host].get("neon_foreign_names") or () for host in hosts)
     exempt = {name.strip() for some in listed for name in (some.split(",") if isinstance(some, str) else some)}
@@ -102,7 +102,7 @@ def misspelled(groups: Groups, hostvars: HostVars) -> list[str]:
 
 
 def deprecated(groups: Groups, hostvars: HostVars) -> list[str]:
-    """One note for each deprecated variable of the inventory."""
+    """Return a note for each deprecated variable in the inventory."""
     names = {name for host in groups.get("all", []) for name in hostvars[host]}
     return [f"the variable {name} is deprecated: {note}" for name, note in _DEPRECATED_VARIABLES.items() if name in names]
 

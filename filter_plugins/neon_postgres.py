@@ -70,7 +70,10 @@ def _extension_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
 
 
 def _listed_uses(groups: Groups, hostvars: HostVars) -> list[Mapping[str, Any]] | None:
-    """None, which forbids removing a major, if every control plane is down or too old to say."""
+    """Return the projects' majors as a control plane lists them.
+
+    If every control plane is down or too old to say, return None, which forbids removing a major.
+    """
     for host in groups["all"]:
         projects = hostvars[host].get("__cluster_projects", {}).get("json")
         if projects is not None and all("pg_versions" in project for project in projects):
@@ -83,7 +86,7 @@ def _listed_uses(groups: Groups, hostvars: HostVars) -> list[Mapping[str, Any]] 
 
 
 def _uses(groups: Groups, hostvars: HostVars, host: str) -> list[Mapping[str, Any]] | None:
-    """Each project that may concern a host, with each of its majors and the compute hosts that run it."""
+    """Return each project that may concern a host, with each of its majors and the compute hosts that run it."""
     if groups.get("control_plane"):
         return _listed_uses(groups, hostvars)
     return [
@@ -143,7 +146,7 @@ def _host_problems(groups: Groups, hostvars: HostVars, answers: Answers) -> Iter
 
 
 def problems(groups: Groups, hostvars: HostVars, answers: Answers) -> list[str]:
-    """What is wrong with the majors of the hosts that have answered, each with its fix."""
+    """Return the problems with the majors of the hosts that have answered, each with its fix."""
     of_settings = [*_setting_problems(groups, hostvars), *_extension_problems(groups, hostvars)]
     return list(dict.fromkeys(of_settings)) or list(_host_problems(groups, hostvars, answers))
 

@@ -74,7 +74,7 @@ class Host:
 
     @property
     def spec(self) -> dict:
-        """What was decided when the host was created."""
+        """Return the settings with which the host was created."""
         return json.loads((self.home / "host.json").read_text())
 
     @property
@@ -96,7 +96,7 @@ class Host:
 
     @property
     def ssh_control(self) -> Path:
-        """Where Ansible keeps its open connection: by host, as another lab may reuse the address."""
+        """Return the path of Ansible's open SSH connection. It is kept by host, because another lab may reuse the address."""
         return self.run / "ssh"
 
     def create(self, number: int, image: Image, authorized_key: str, memory: str | None, suppress_sync: bool) -> None:

@@ -63,7 +63,7 @@ class Lab:
         return (VirtualHost if virtual else Host)(self.name, self.network, self.subnet, name, home, self.run / name)
 
     def hosts(self) -> list[Host]:
-        """All hosts that were created, by number."""
+        """Return all created hosts, sorted by number."""
         if not self.exists():
             return []
         names = [path.parent.name for path in (self.home / "hosts").glob("*/host.json")]
@@ -165,7 +165,7 @@ class Lab:
         shutil.rmtree(self.run, ignore_errors=True)
 
     def inventory(self) -> dict:
-        """What an Ansible inventory script answers: how to reach each host."""
+        """Return the answer of an Ansible inventory script, which says how to reach each host."""
         proxy = f"{sys.executable} {Path(__file__).resolve().parent} --lab {self.name} --state {self.state} connect %h %p"
         shared = {
             "ansible_user": "root",
@@ -187,7 +187,7 @@ class Lab:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """All or nothing, with the owners, whiteouts and extended attributes of the hosts' overlays."""
+    """Copy a directory atomically, with the owners, whiteouts and extended attributes of the hosts' overlays."""
     target.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
         sh("cp", "--archive", "--reflink=auto", f"{source}/.", staged := Path(scratch, "copy"))

@@ -43,7 +43,7 @@ def free_numbers(taken: Iterable[int]) -> Iterator[int]:
 
 @dataclass(frozen=True)
 class Address:
-    """Where a host is plugged in."""
+    """A host's place in the lab's network."""
 
     subnet: str
     number: int

@@ -72,7 +72,7 @@ class LabNetwork:
         )
 
     def plug_in_tap(self, address: Address) -> None:
-        """The same for a virtual machine, whose emulator opens the port."""
+        """Add a TAP device to the bridge for a virtual machine, whose emulator opens the device."""
         _batch(self.namespace, f"tuntap add {address.port} mode tap\nlink set {address.port} master br0 up\n")
 
     def unplug(self, host: str, address: Address) -> None:

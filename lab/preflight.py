@@ -102,7 +102,7 @@ def memory() -> str | None:
 
 
 def complaints(checks: list[Callable[[], str | None]]) -> list[str]:
-    """What the checks complain about, in order."""
+    """Run the checks, and return their complaints in order."""
     return [complaint for check in checks if (complaint := check())]
 
 

@@ -19,7 +19,7 @@ CGROUP_TOP = "neon-lab"
 
 
 def start_time(pid: int) -> str | None:
-    """When the process started, in clock ticks since boot; None once it has ended, also while nobody has reaped the zombie."""
+    """Return the process's start time in clock ticks since boot, or None once it has ended, even as a zombie."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):

@@ -35,7 +35,7 @@ _MAKE_DISK = """
 
 
 def require_emulator() -> None:
-    """Raises UserError."""
+    """Raise UserError unless this is an x86-64 machine with QEMU."""
     if platform.machine() != "x86_64":
         raise UserError("virtual hosts need an x86-64 machine: leave out --virtual")
     if shutil.which(_QEMU) is None:
@@ -48,7 +48,7 @@ class VirtualHost(Host):
     virtual = True
 
     def create(self, number: int, image: Image, authorized_key: str, memory: str | None, suppress_sync: bool) -> None:
-        """Also configure what systemd-nspawn would set up from outside."""
+        """Create the host, and also configure what systemd-nspawn would set up from outside."""
         super().create(number, image, authorized_key, memory, suppress_sync)
         network = f"[Match]\nType=ether\n[Network]\nAddress={self.address.ip}/24\nGateway={self.address.gateway}\n"
         self.write("etc/systemd/network/lab.network", network)
@@ -116,5 +116,5 @@ class VirtualHost(Host):
         return self._on_network(*ssh, f"root@{self.address.ip}", shlex.join(argv))
 
     def is_on(self) -> bool:
-        """While its emulator runs."""
+        """Return whether the host's emulator runs."""
         return self.supervisor is not None

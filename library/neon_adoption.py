@@ -90,14 +90,14 @@ def is_due(tenant: Mapping[str, Any], known: Mapping[str, Any] | None, *, fixed:
 
 
 def location(current: Mapping[str, Any] | None, used_generation: int, least: int) -> dict[str, Any]:
-    """With which generation the control plane begins, and whether the pageserver has the tenant already."""
+    """Return the generation with which the control plane begins, and whether the tenant is attached already."""
     if current is not None and str(current.get("mode")).startswith("Attached"):
         return {"attached": True, "generation": current["generation"]}
     return {"attached": False, "generation": max(least, used_generation + 1)}
 
 
 def members(statuses: Iterable[Mapping[str, Any] | None], everybody: list[int]) -> dict[str, Any]:
-    """Who has a timeline: what its safekeepers say; all of the inventory for one that is still to be made."""
+    """Return a timeline's members as its safekeepers report them, or all safekeepers of the inventory for a new timeline."""
     known = [status["mconf"] for status in statuses if status and (status.get("mconf") or {}).get("generation")]
     if not known:
         return {"safekeepers": everybody, "safekeepers_generation": 1}
@@ -113,7 +113,7 @@ def members(statuses: Iterable[Mapping[str, Any] | None], everybody: list[int]) 
 
 
 class Cluster:
-    """What the nodes say."""
+    """The cluster as its pageservers and safekeepers report it."""
 
     def __init__(self, params: Mapping[str, Any]) -> None:
         self._pageservers = {node["name"]: node for node in reversed(params["pageservers"])}  # each host's first process
@@ -177,7 +177,7 @@ class Cluster:
 
 
 def place(node_id: int | None, pageservers: list[dict[str, Any]]) -> dict[str, Any]:
-    """How a tenant's entry names this pageserver: by its host and, unless it is the first there, by its process."""
+    """Return the keys by which a tenant's entry names this pageserver: its host, and its process unless it is the first."""
     host = next((node["name"] for node in pageservers if node["id"] == node_id), None)
     if host is None:
         return {}

@@ -92,7 +92,7 @@ ARGUMENTS = {
 
 
 def locked_requirements(project: Path, target: Target) -> str:
-    """What this project needs at run time, for the target's Python."""
+    """Return this project's locked run-time requirements for the target's Python."""
     import tomllib
 
     roots = tomllib.loads((project / "pyproject.toml").read_text())["project"]["dependencies"]
@@ -130,7 +130,7 @@ def plan(project: Path, item: dict) -> tuple[str, object]:
 
 
 def programs(project: Path, item: dict) -> dict[str, str]:
-    """For each program of a release, a digest of all that decides what it does: the programs whose digest changed are new."""
+    """Return for each program of a release a digest of all that decides its behavior, which shows the changed programs."""
     import tomllib
 
     dependencies, _ = plan(project, {**item, "kind": "dependencies"})

@@ -166,7 +166,7 @@ def is_copy(params: dict[str, Any]) -> bool:
 
 
 def check_copy(api: PublicApi, branches: list[dict[str, Any]], params: dict[str, Any]) -> None:
-    """Raises ApiError when the branch has, or would get, data that it was meant not to have."""
+    """Raise ApiError if the branch has, or would get, data that it was meant not to have."""
     current, rules = one(branches, params["name"], "branch"), params["masking_rules"]
     if params["schema_only"] and rules is not None:
         raise ApiError("a schema-only branch has no rows to mask: remove schema_only or masking_rules")

@@ -69,7 +69,7 @@ def has_others(nodes: list[dict[str, Any]], pageserver: int) -> bool:
 
 
 def is_active(nodes: list[dict[str, Any]], pageserver: int) -> bool:
-    """Whether it takes tenants."""
+    """Return whether the pageserver accepts tenants."""
     return any(node["id"] == pageserver and node.get("scheduling", "active") == "active" for node in nodes)
 
 

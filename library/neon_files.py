@@ -104,7 +104,10 @@ def have(path: Path, content: str | None, owner: str, mode: int) -> None:
 
 
 def judge(check: list[str], before: dict[Path, tuple[str, int, str, int]]) -> str | None:
-    """What the program has against the files; then those of ``before`` are back: text, time of change, owner and mode."""
+    """Run the check, and return its output if it rejects the files.
+
+    The files in ``before`` then get back their text, modification time, owner and mode.
+    """
     done = subprocess.run(check, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
     if not done.returncode:
         return None

@@ -98,7 +98,7 @@ def higher_epoch(known: int, former: list[str], epoch: int) -> int | None:
 
 
 def answers(address: tuple[str, int], timeout_s: float) -> bool:
-    """Whether there is a machine."""
+    """Return whether a machine may still exist at this address."""
     try:
         socket.create_connection(address, timeout_s).close()
     except (ConnectionRefusedError, socket.gaierror):  # of a name that is not found nobody can say that its host is gone

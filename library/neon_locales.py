@@ -48,7 +48,7 @@ def normalized(name: str) -> str:
 
 
 def missing_lines(names: list[str], supported: str, selected: str) -> list[str]:
-    """What /etc/locale.gen lacks. Raises ValueError for an unknown locale."""
+    """Return the lines that /etc/locale.gen lacks. Raises ValueError for an unknown locale."""
     lines = {}
     for line in supported.splitlines():
         name, charset = line.split()

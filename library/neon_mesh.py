@@ -197,7 +197,7 @@ def with_mtu(config: str, mtu: int | None) -> str:
 
 
 def run(*argv: str, stdin: str | None = None) -> str:
-    """What a program prints. Raises CalledProcessError with its output."""
+    """Run a program and return its output. Raises CalledProcessError with the output."""
     return subprocess.run(argv, check=True, text=True, input=stdin, capture_output=True).stdout.strip()
 
 
@@ -209,7 +209,7 @@ def runs(address: str) -> bool:
 
 
 def carry_out(before: str, after: str, address: str) -> None:
-    """Have the network run with the new configuration. Every step is done again by the run after one that was cut off."""
+    """Apply the new configuration to the network. After an interrupted run, the next one repeats every step."""
     interfaces = {with_mtu(config, None).partition("[Peer]")[0].strip() for config in (before, after)}
     if len(interfaces) > 1 and UNIT.exists():
         run("systemctl", "stop", UNIT.name)  # with the old file, which knows what there is to take back
@@ -223,7 +223,7 @@ def carry_out(before: str, after: str, address: str) -> None:
 
 
 def follow_names(config: str) -> None:
-    """Have the service run that resolves the names of this configuration, if that has any."""
+    """Run the service that resolves the configuration's host names, or remove it if there are none."""
     if "\n# Endpoint = " in config:
         write(NAMES_SCRIPT, NAMES)
         if not NAMES_UNIT.exists() or NAMES_UNIT.read_text() != NAMES_SERVICE:

@@ -136,7 +136,7 @@ def unlisted(known: list[dict[str, Any]], desired: list[dict[str, Any]]) -> list
 
 
 def reason(removal: bool | None, *, end: bool) -> str | None:
-    """Why a node stays drained; None when it is to be back in service.
+    """Return why a node stays drained, or None if it should return to service.
 
     ``removal``: whether one is at work, and None when none was begun. ``end``: whether the operator wants the draining to end,
     or a restart was to end it that did not come.

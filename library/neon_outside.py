@@ -185,7 +185,7 @@ def _of_mirror(mirror: Mapping[str, Any], user: str, pending: Mapping[str, Any],
 
 
 def find_faults(p: Mapping[str, Any]) -> dict[str, list[Fault]]:
-    """By service. The checks run side by side, so that the timeouts of several outages do not add up."""
+    """Return the faults by service. The checks run concurrently, so that the timeouts of several outages do not add up."""
     pending = p["pending"]
     mistakes = list(backup_mistakes(p["backups"])) if p["backups"] else []
     due: list[tuple[str, Check]] = []

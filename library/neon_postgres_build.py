@@ -92,7 +92,7 @@ def to_install(build: Build, directory: Path) -> list[Path]:
 
 
 def install(files: list[Path]) -> None:
-    """In one run of apt, which also fetches new dependencies. Raises CalledProcessError."""
+    """Install the packages in one run of apt, which also fetches new dependencies. Raises CalledProcessError."""
     argv = [*_INSTALL, *map(str, files)]
     subprocess.run(argv, env=os.environ | _UNATTENDED, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=True)
 

@@ -499,7 +499,7 @@ def other_processes(pageservers: list[list[int]], units: list[str], *, partial: 
 
 
 def taken_over(store: Mapping[str, str], epoch: int, *, take_over: bool) -> Iterator[Fault]:
-    """Another cluster may have the bucket now."""
+    """Yield a fault if the bucket's cluster epoch shows that another cluster may have the bucket now."""
     try:
         known = fetch(store, "cluster_epoch")
     except OSError:  # ``examine`` says what is wrong; the cluster's own store is mended by this run

@@ -150,7 +150,7 @@ class ServiceError(Exception):
 
 @dataclass(frozen=True)
 class Seen:
-    """What is on this host now."""
+    """The service's current state on this host."""
 
     unit: str | None  # the unit's text
     enabled: bool = False
@@ -191,7 +191,7 @@ def complete(unit: str, code: Mapping[str, str], reads: list[str]) -> tuple[str,
 
 
 def plan(seen: Seen, unit: str, digest: str) -> list[str]:
-    """What is to do, in this order: write, reload, enable, and one of start, restart and replace."""
+    """Return the actions that are due, in order: write, reload, one of start, restart and replace, and enable."""
     written = [] if seen.unit == unit else ["write"]
     reloaded = ["reload"] if written or seen.needs_reload else []
     enabled = [] if seen.enabled else ["enable"]  # last: what has never started must not take a port at the next boot
@@ -210,7 +210,7 @@ def run(*argv: str) -> str:
 
 
 def look(name: str) -> Seen:
-    """What systemd and the kernel say about the service."""
+    """Read the service's state from systemd and the kernel."""
     path = UNITS / name
     wanted = ("ActiveState", "MainPID", "NeedDaemonReload", "UnitFileState", "NRestarts")
     shown = dict(line.split("=", 1) for line in run("systemctl", "show", f"--property={','.join(wanted)}", name).splitlines())

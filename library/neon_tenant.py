@@ -93,7 +93,7 @@ def used_generation(scan: dict[str, Any] | None) -> int:
 
 
 def _explicit(config: dict[str, Any] | None) -> dict[str, Any]:
-    """What is set of a tenant's configuration; a service may list what is not as null."""
+    """Return the set values of a tenant's configuration. A service may list unset ones as null."""
     return {key: value for key, value in (config or {}).items() if value is not None}
 
 

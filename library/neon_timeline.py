@@ -104,7 +104,7 @@ _PATIENCE_S = 120
 
 
 class TimelineError(Exception):
-    """What the inventory asks for cannot be had; the message says why."""
+    """The timeline cannot be made as the inventory asks. The message says why."""
 
 
 @dataclass(frozen=True)
@@ -256,7 +256,10 @@ class Runner:
         self.kept_lsn: str | None = None
 
     def look(self) -> tuple[Any, dict[int, Any], str]:
-        """What the pageserver, each safekeeper, and if none of them has it object storage have."""
+        """Return the timeline's status on the pageserver and on each safekeeper, and the end of its offloaded WAL.
+
+        Object storage is asked only if no safekeeper has the timeline.
+        """
         timeline = self.pageserver.find(self.timeline_path)
         members = {node_id: api.find(self.timeline_path) for node_id, api in self.safekeepers.items()}
         known = [status["mconf"] for status in members.values() if status is not None]

@@ -114,7 +114,10 @@ def plan(
     others: Sequence[str] = (),
     open_keys: str = "",
 ) -> dict[str, str]:
-    """All files of the directory as they should be. ``runs``: services of this machine have run before. Raises TokenError."""
+    """Return the desired content of all files of the directory.
+
+    ``runs`` says that services of this machine have run before. Raises TokenError.
+    """
     before, now = _keys(seen.get(KEYS, "")), _keys(public_keys)
     was_away = 2 * sum(len(_keys(text) & now) >= 2 for text in others) > len(others)
     if before and before != _keys(open_keys) and len(before & now) < 2 and not was_away:

@@ -191,12 +191,12 @@ def plan(
 
 
 def _overlap(one: Path, other: Path) -> bool:
-    """Whether one is the other, or in it: services write into directories inside the bucket's."""
+    """Return whether one path is or contains the other. Services write into directories inside the bucket's."""
     return one.is_relative_to(other) or other.is_relative_to(one)
 
 
 def outermost(paths: list[Path]) -> list[Path]:
-    """Those that exist and are not part of another one. A mounted disk is no part of the directory above it."""
+    """Return the paths that exist and are not inside another one. A mounted disk is no part of the directory above it."""
     return [path for path in paths if path.exists() and (path.parent not in paths or path.is_mount())]
 
 
@@ -218,7 +218,7 @@ def remove(path: Path) -> None:
 
 
 def size_mib(path: Path) -> int:
-    """What a directory takes on the disk."""
+    """Return a directory's disk usage in MiB."""
     done = subprocess.run(["du", "--summarize", "--block-size=1M", path], text=True, stdout=subprocess.PIPE, check=False)
     return int(done.stdout.split()[0]) if done.stdout else 0
 
@@ -258,7 +258,7 @@ def stop_endpoints(agent_group: Path, timeout_s: float = _ENDPOINT_STOP_S) -> li
 
 
 def show(unit: str, name: str) -> str:
-    """One property of a unit."""
+    """Return one property of a systemd unit."""
     return subprocess.check_output(["systemctl", "show", "--value", f"--property={name}", unit], text=True).strip()
 
 

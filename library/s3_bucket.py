@@ -278,7 +278,7 @@ def prove(client, bucket: str, prefix: str, deadline: float) -> None:
 
 
 def has_probe() -> bool:
-    """Whether this is the Python of a release with the probe."""
+    """Return whether this interpreter belongs to a release that has the probe."""
     try:
         return find_spec(PROBE) is not None
     except ModuleNotFoundError:

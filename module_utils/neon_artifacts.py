@@ -196,7 +196,7 @@ def installed_version(package: str) -> str | None:
 
 
 def can_compile(target: Target, major: int | None = None, version: str | None = None) -> bool:
-    """Whether this machine is of the target's platform and has a compiler, and the headers of exactly that server build."""
+    """Return whether this machine has the target's platform, a compiler, and the headers of exactly that server build."""
     here = os.uname()
     if major:
         has_headers = installed_version(f"postgresql-server-dev-{major}") == version

@@ -17,7 +17,7 @@ def absent(unit: str | None) -> list[str]:
 
 
 def repair(name: str) -> str:
-    """What to do about an absent disk of a unit."""
+    """Return the instructions for a unit whose disk is absent."""
     return (
         "mount it, and add it to /etc/fstab. If its data are permanently lost, or were moved on purpose, delete "
         f"the line AssertPathIsMountPoint of /etc/systemd/system/{name}"
@@ -25,7 +25,7 @@ def repair(name: str) -> str:
 
 
 def lines(data: str) -> str:
-    """What the section [Unit] is to say for data in this directory, with the disk that it is on now."""
+    """Return the lines of the section [Unit] that require this directory and the disk that it is on now."""
     disk = next(path for path in (Path(data), *Path(data).parents) if os.path.ismount(path))
     return f"RequiresMountsFor={data}\n" + ("" if disk == Path("/") else f"AssertPathIsMountPoint={disk}\n")
 
@@ -40,7 +40,7 @@ def _is_encrypted(device: Path) -> bool:
 
 
 def unencrypted(directories: list[str], swaps: Path = Path("/proc/swaps"), devices: Path = Path("/sys/dev/block")) -> list[str]:
-    """Those directories, and the swap areas, that are not known to be on dm-crypt."""
+    """Return those directories and swap areas that are not known to be on dm-crypt."""
     areas = [line.split()[0] for line in swaps.read_text().splitlines()[1:]] if swaps.exists() else []
     found = []
     for name in (*directories, *(area for area in areas if not area.startswith("/dev/zram"))):

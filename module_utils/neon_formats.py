@@ -22,7 +22,7 @@ def is_network(value: Any) -> bool:
 
 
 def entries(value: Any) -> list[str]:
-    """Of a list, which may be typed as text with commas."""
+    """Return the entries of a list, which may also be written as text with commas."""
     return [str(entry).strip() for entry in (value if isinstance(value, list) else str(value).split(",")) if str(entry).strip()]
 
 

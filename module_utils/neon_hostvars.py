@@ -26,7 +26,10 @@ class _Cached(Mapping[str, Any]):
 
 
 def caching_hostvars(filters: Mapping[str, Callable[..., Any]]) -> dict[str, Callable[..., Any]]:
-    """The same filters, which look up each host once in a call. Not for longer: the next task may change its variables."""
+    """Wrap the filters so that one call looks up each host only once.
+
+    The cache lasts no longer, because the next task may change the host's variables.
+    """
 
     def wrap(function: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(function)

@@ -23,7 +23,7 @@ class ApiError(Exception):
 
 
 class Api:
-    """One service's HTTP API. Never uses a proxy: services are reached directly. ``token``: what it asks for."""
+    """One service's HTTP API, always reached directly and never through a proxy. ``token`` authenticates the requests."""
 
     def __init__(self, endpoint: str, timeout_s: float = 60, token: str | None = None) -> None:
         self.endpoint = endpoint.rstrip("/")
@@ -73,7 +73,7 @@ class Api:
             raise
 
     def call_patiently(self, method: str, path: str, body: Any = None, *, patience_s: float) -> Any:
-        """Like ``call``, but tries again while the service is busy, starting (423, 429, 503) or not reachable yet."""
+        """Send a request like ``call``, but retry while the service is busy, starting (423, 429, 503) or not reachable yet."""
         deadline = time.monotonic() + patience_s
         while True:
             try:
@@ -85,7 +85,7 @@ class Api:
 
 
 def node_address(node: Mapping[str, Any]) -> tuple[str, int]:
-    """Where a node answers that a control plane has listed."""
+    """Return the HTTP host and port of a node that a control plane has listed."""
     url = urllib.parse.urlsplit(node.get("url") or f"http://{node.get('http_host') or node['host']}:{node['http_port']}")
     return str(url.hostname), url.port or 80
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Requirement:
-    """One pinned requirement: its normalized name, its line with the marker, its hash options, and who needs it."""
+    """One pinned requirement: its normalized name, its line with the marker, its hash options, and its dependents."""
 
     name: str
     pin: str
@@ -31,7 +31,7 @@ def normalized(name: str) -> str:
 
 
 def parse(text: str) -> list[Requirement]:
-    """All requirements of a lock file. Raises LockfileError for a line that is neither pinned nor a comment nor a hash."""
+    """Return the requirements of a lock file. Raises LockfileError for a line that is not a pin, a comment or a hash."""
     found: list[Requirement] = []
     pin, marker, hashes, via = "", "", [], set()
 

@@ -21,7 +21,7 @@ _OPERATION_S = 7200
 
 
 class NotFound(Exception):
-    """There is no such object; the message names it."""
+    """A requested object does not exist. The message names the object."""
 
 
 class PublicApi:
@@ -45,7 +45,6 @@ class PublicApi:
         return one(found, name, "project")
 
     def branches(self, project: dict[str, Any]) -> list[dict[str, Any]]:
-        """All branches of a project."""
         return list(self.get(f"/projects/{project['id']}/branches")["branches"])
 
     def get(self, path: str) -> Any:
@@ -96,5 +95,5 @@ def one(objects: list[dict[str, Any]], name: str, kind: str) -> dict[str, Any] |
 
 
 def differences(current: dict[str, Any], wish: dict[str, Any]) -> dict[str, Any]:
-    """What of a wish is not so yet. None means that nobody asked."""
+    """Return the desired values that differ from the current ones. A value of None is not requested."""
     return {name: value for name, value in wish.items() if value is not None and current.get(name) != value}

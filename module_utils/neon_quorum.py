@@ -37,7 +37,7 @@ def _lsn(text: str) -> int:
 
 
 def committed(safekeepers: Mapping[int, Timelines]) -> dict[tuple[str, str], Committed]:
-    """What is committed of each timeline, and who votes.
+    """Return each timeline's commit LSN and voters.
 
     Those without a compute count, too: a member that restarted on an empty disk has nothing of them, and the next one that does
     the same may have the last copy.
@@ -56,7 +56,7 @@ def committed(safekeepers: Mapping[int, Timelines]) -> dict[tuple[str, str], Com
 
 
 def obstacle(node_id: int, others: Mapping[int, Timelines], targets: Mapping[tuple[str, str], Committed]) -> str | None:
-    """Why a safekeeper must not be stopped; None when the others can do without it."""
+    """Return why a safekeeper must not be stopped, or None if the others can do without it."""
     silent = {member for member, timelines in others.items() if timelines is None}
     for (tenant, timeline), target in targets.items():
         for voters in target.voters:
@@ -106,6 +106,9 @@ def wait_until_dispensable(
 
 
 def wait_for_others(node_id: int, safekeepers: Iterable[Mapping[str, Any]], patience_s: float, token: str | None) -> None:
-    """The same, with all safekeepers as modules get them: each with ``id``, ``host`` and ``http_port``."""
+    """Wait until the other safekeepers can do without this one.
+
+    Each of ``safekeepers`` has ``id``, ``host`` and ``http_port``, as modules get them.
+    """
     endpoints = {member["id"]: f"http://{member['host']}:{member['http_port']}" for member in safekeepers}
     wait_until_dispensable(node_id, endpoints, patience_s, partial(ask, token=token))

@@ -46,7 +46,7 @@ STORE = {
 
 
 class SettingError(OSError):
-    """No request can be made with these settings; the arguments are a Fault."""
+    """No request can be made with the store's settings. The exception's arguments are a Fault."""
 
     def __str__(self) -> str:
         return ": ".join(self.args)
@@ -54,7 +54,7 @@ class SettingError(OSError):
 
 @dataclass(frozen=True)
 class Answer:
-    """What the store said. ``ahead_s``: how far the clock of this host is ahead of the store's."""
+    """The object store's response. ``ahead_s`` is how far this host's clock is ahead of the store's."""
 
     status: int
     code: str = ""
@@ -64,7 +64,7 @@ class Answer:
 
 @dataclass(frozen=True)
 class Use:
-    """What a service needs of its bucket, and which variables of the inventory a repair names."""
+    """A service's needs of its bucket, and the inventory variables that a suggested fix names."""
 
     store: str = "remote_storage"  #: how the variables of the endpoint, the region and the CA begin
     keys: str = "remote_storage"  #: how those of the keys begin
@@ -175,7 +175,7 @@ def ask(asked: urllib.request.Request, timeout_s: float = 10, ca_certificate: st
 
 
 def bucket_url(store: Mapping[str, str]) -> str:
-    """Where the bucket is; without an endpoint it is the provider's own."""
+    """Return the bucket's URL. Without an endpoint, the bucket is at AWS."""
     endpoint = store["endpoint"] or f"https://s3.{store['region']}.amazonaws.com"
     return f"{endpoint.rstrip('/')}/{store['bucket']}"
 
@@ -205,7 +205,7 @@ def has_pages(store: Mapping[str, str], timeout_s: float = 10) -> bool:
 
 
 def read_cluster(content: bytes) -> dict[str, Any]:
-    """What cluster.json says, which people edit; nothing when there is none. Raises ValueError with the repair."""
+    """Parse cluster.json, which people edit, or return {} if there is none. Raises ValueError with the fix."""
     try:
         return {**json.loads(content or "{}")}
     except (ValueError, TypeError) as error:
@@ -216,7 +216,7 @@ def read_cluster(content: bytes) -> dict[str, Any]:
 
 
 def sealed_otherwise(cluster: Mapping[str, Any], password_key: str) -> str | None:
-    """What is wrong when the bucket's cluster.json tells of another key for passwords than this one's fingerprint."""
+    """Return a message if the bucket's cluster.json has the fingerprint of another password key, or else None."""
     if cluster.get("password_key", password_key) == password_key:
         return None
     return (
@@ -237,7 +237,7 @@ def read_epoch(content: bytes, without: int) -> int:
 
 
 def other_cluster(known: bytes, epoch: int, *, take_over: bool) -> Fault | None:
-    """What is wrong when the bucket's object cluster_epoch has another number than the inventory.
+    """Return the fault if the bucket's object cluster_epoch has another number than the inventory.
 
     Without one the cluster is new, or of an older release, whose services look at none.
     """
@@ -260,7 +260,7 @@ def other_cluster(known: bytes, epoch: int, *, take_over: bool) -> Fault | None:
 
 
 def refusal(answer: Answer, bucket: str, use: Use = OF_THE_CLUSTER) -> Fault | None:
-    """Why the store does not let this host use the bucket: a wrong clock looks like a wrong key, and is told apart here."""
+    """Explain why the store refuses this host the bucket. A wrong clock looks like a wrong key, and is told apart here."""
     if answer.code == "RequestTimeTooSkewed" or (answer.status == 403 and abs(answer.ahead_s) > CLOCK_LIMIT_S):
         return (
             f"the clock is {answer.ahead_s:+.0f} s off the object store's, which therefore rejects every signature",
@@ -289,7 +289,10 @@ def refusal(answer: Answer, bucket: str, use: Use = OF_THE_CLUSTER) -> Fault | N
 
 
 def examine(store: Mapping[str, str], use: Use = OF_THE_CLUSTER) -> Fault | None:
-    """What keeps this host from using the bucket of ``store``, which also has endpoint, bucket and prefix."""
+    """Return the fault that keeps this host from using the bucket, or None.
+
+    ``store`` also has the endpoint, bucket and prefix.
+    """
     bucket = bucket_url(store)
     below = urllib.parse.quote(f"{store['prefix'].strip('/')}/".lstrip("/"), safe="")  # the keys may be limited to it
     ca_certificate = store.get("ca_certificate", "")

@@ -62,7 +62,10 @@ def is_whole(value: Any) -> bool:
 
 
 def outside_address(hostvars: HostVars, host: str) -> str:
-    """Where clients, and other hosts without a mesh, reach this one: ``neon_address``, else what Ansible connects to."""
+    """Return the address at which clients, and other hosts without a mesh, reach this host.
+
+    It is ``neon_address``, or else the address that Ansible connects to.
+    """
     variables = hostvars[host]
     return str(variables.get("neon_address") or variables.get("ansible_host") or host)
 
@@ -84,7 +87,7 @@ def mesh_address(hostvars: HostVars, host: str) -> str | None:
 
 
 def address(hostvars: HostVars, host: str) -> str:
-    """Where services of other hosts reach those of this one."""
+    """Return the address at which the services of other hosts reach those of this host."""
     return mesh_address(hostvars, host) or outside_address(hostvars, host)
 
 
@@ -206,7 +209,10 @@ def compute_agents(groups: Groups, hostvars: HostVars) -> list[str]:
 
 
 def nodes(groups: Groups, hostvars: HostVars) -> dict[str, list[dict[str, Any]]]:
-    """What the control plane is to know, as the module ``neon_nodes`` takes it. ``postgres_offered`` is a fact of hosts."""
+    """Return the nodes to register with the control plane, as the module ``neon_nodes`` takes them.
+
+    ``postgres_offered`` is a fact of hosts.
+    """
     known = topology(groups, hostvars)
     return {
         "pageservers": [
@@ -245,7 +251,7 @@ def nodes(groups: Groups, hostvars: HostVars) -> dict[str, list[dict[str, Any]]]
 
 
 def machine_of(groups: Groups, hostvars: HostVars, host: str, playing: Iterable[str] | None = None) -> dict[str, Any]:
-    """What runs on the machine of ``host``, and whether this instance is the one that prepares the machine for all.
+    """Return what runs on the machine of ``host``, and whether this instance prepares the machine for all.
 
     That is the first of those that are ``playing``, so that a machine is prepared also when the run is limited to one instance.
 
@@ -270,7 +276,9 @@ def mesh_members(groups: Groups, hostvars: HostVars) -> dict[str, str]:
 
 
 def mesh(groups: Groups, hostvars: HostVars, host: str) -> dict[str, Any]:
-    """What the module ``neon_mesh`` is to know on this machine; nothing if there is no mesh, or another instance prepares it.
+    """Return the arguments of the module ``neon_mesh`` on this machine.
+
+    They are empty if there is no mesh, or another instance prepares the machine.
 
     The key of a peer is a fact, ``mesh_found``: none for a host that was not reached in this run.
     """
@@ -304,7 +312,7 @@ def floating_address(groups: Groups, hostvars: HostVars, host: str) -> dict[str,
 
 
 def readiness_addresses(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
-    """Where each proxy answers /ready: first the one of ``host``."""
+    """Return the address at which each proxy answers /ready, that of ``host`` first."""
     own = mesh_address(hostvars, host) or "127.0.0.1"
     where = {host: own} | {proxy: address(hostvars, proxy) for proxy in groups["proxies"] if proxy != host}
     return [_netloc(there, setting(hostvars, proxy, "proxy_http_port")) for proxy, there in where.items()]
@@ -385,7 +393,7 @@ _METRICS = (
 
 
 def metrics_targets(groups: Groups, hostvars: HostVars) -> list[dict[str, str]]:
-    """What a Prometheus of this cluster reads: every service and every machine."""
+    """Return the scrape targets of this cluster's Prometheus: every service and every machine."""
     known = {
         **groups,
         "fixed_computes": [host for host in groups.get("computes", []) if is_fixed(hostvars, host)],
@@ -418,12 +426,12 @@ _LISTENERS = (
 
 
 def listening(groups: Groups) -> Iterator[tuple[str, str]]:
-    """Each instance with each variable of a port that it listens on."""
+    """Yield each instance with each variable that names a port on which the instance listens."""
     return ((host, variable) for group, variables in _LISTENERS for host in groups.get(group, []) for variable in variables)
 
 
 def machine_ports(groups: Groups, hostvars: HostVars, host: str) -> dict[str, str]:
-    """What takes which port on the machine of ``host``, by the inventory's variable."""
+    """Return for each port on the machine of ``host`` the inventory variable and the instance that take it."""
     here = machine_of(groups, hostvars, host)["instances"]
     agents = [(agent, "compute_agent_http_port") for agent in compute_agents(groups, hostvars)]
     return {
@@ -463,7 +471,7 @@ def firewall_rules(groups: Groups, hostvars: HostVars, host: str) -> list[dict[s
 
 
 def mesh_sources(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
-    """From where the other machines of the mesh send to this one."""
+    """Return the addresses from which the other machines of the mesh send to this one."""
     members = mesh_members(groups, hostvars)
     return sorted({outside_address(hostvars, peer) for name, peer in members.items() if name != machine(hostvars, host)})
 

@@ -20,7 +20,7 @@ def wait_for_turn(thing: str, locks: str = LOCKS) -> None:
 
 
 def begun(locks: str = LOCKS) -> dict[str, bool]:
-    """Everything that modules began with and did not ``finish``: whether one works on it now."""
+    """Return each lock that a module has taken and not ended with ``finish``, and whether a module holds it now."""
     found = {}
     for path in Path(locks).glob("neon-*.lock"):
         with path.open() as lock:
@@ -34,7 +34,7 @@ def begun(locks: str = LOCKS) -> dict[str, bool]:
 
 
 def finish(thing: str, locks: str = LOCKS) -> None:
-    """Have nobody take the thing for one that was begun and cut off."""
+    """Delete the lock file, so that ``begun`` no longer reports this work as interrupted."""
     Path(f"{locks}/neon-{thing}.lock").unlink(missing_ok=True)
 
 

@@ -36,7 +36,7 @@ def is_plain(path: Path) -> bool:
 
 
 def read(path: Path) -> bytes:
-    """Raises AnsibleError for an encrypted file that no vault password of this run opens."""
+    """Return a file's content, decrypted if needed. Raises AnsibleError if no vault password of this run opens the file."""
     content = path.read_bytes()
     return _vault().decrypt(content) if is_encrypted(content) else content
 
@@ -46,7 +46,10 @@ def encrypted(content: bytes) -> bytes:
 
 
 def create(path: Path, content: bytes, *, secret: bool = True) -> None:
-    """Raises FileExistsError if the file is there."""
+    """Create a file atomically, encrypted if it is secret and the run has a vault password.
+
+    Raises FileExistsError if the file exists.
+    """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile(dir=path.parent, prefix=".new-") as staged:
         staged.write(encrypted(content) if secret and has_password() else content)

@@ -34,7 +34,7 @@ class RequestFailed(NeonError):
 
 
 def read_file(path: Path, hint: str = "") -> bytes:
-    """Raises ConfigError."""
+    """Return a file's content. Raises ConfigError."""
     try:
         return path.read_bytes()
     except PermissionError:
@@ -44,7 +44,7 @@ def read_file(path: Path, hint: str = "") -> bytes:
 
 
 def read_local_state(data: Path) -> bytes:
-    """Raises ConfigError."""
+    """Return the content of neon-local's state.json. Raises ConfigError."""
     return read_file(data / "state.json", ": start neon-local first, or name its directory with --data")
 
 
@@ -52,7 +52,7 @@ class Client:
     """Signs its own tokens when it has the signing key, and otherwise shows those in the host's token files."""
 
     def __init__(self, signing_key: Path | None, token_files: Mapping[Scope, Path]) -> None:
-        """Raises ConfigError."""
+        """Load the tokens and the signing key. Raises ConfigError."""
         self._tokens = {scope: read_file(path).decode().strip() for scope, path in token_files.items()}
         self._key: Ed25519PrivateKey | None = None
         if signing_key is not None:

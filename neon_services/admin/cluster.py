@@ -63,7 +63,10 @@ def branch_names(projects: Iterable[str], branches: Sequence[str]) -> list[str]:
 
 
 def ask_all(nodes: Iterable[Node], question: Callable[[Node], T]) -> dict[Node, T | RequestFailed]:
-    """Each node's answer or failure. They are asked in parallel, so that dead hosts cost one timeout together."""
+    """Return each node's answer or failure.
+
+    The nodes are asked in parallel, so that dead hosts cost one timeout together.
+    """
 
     def ask(node: Node) -> T | RequestFailed:
         try:
@@ -77,7 +80,7 @@ def ask_all(nodes: Iterable[Node], question: Callable[[Node], T]) -> dict[Node, 
 
 
 class Cluster:
-    """Nothing is cached: commands that wait see the changes."""
+    """A live view of the cluster. Nothing is cached, so commands that wait see the changes."""
 
     def __init__(self, client: Client, control_plane: Endpoint | None, nodes: Sequence[Node] = ()) -> None:
         """``nodes`` are used when there is no control plane to ask."""
@@ -86,7 +89,7 @@ class Cluster:
         self._nodes = nodes
 
     def require_control_plane(self) -> Endpoint:
-        """Raises ConfigError."""
+        """Return the control plane's address. Raises ConfigError if there is none."""
         if self.control_plane is None:
             raise ConfigError("this command needs a control plane: run neon-admin on a host of the group control_plane")
         return self.control_plane
@@ -112,20 +115,23 @@ class Cluster:
         ]
 
     def node(self, kind: str, node_id: int | str) -> Node:
-        """Raises ConfigError."""
+        """Return the node of this kind and ID. Raises ConfigError if there is none."""
         known = {str(node.id): node for node in self.nodes(kind)}
         if str(node_id) not in known:
             raise ConfigError(f"there is no {kind} {node_id}; there are: {', '.join(known) or 'none'}")
         return known[str(node_id)]
 
     def tenants(self) -> list[Tenant]:
-        """Without a control plane, those that are attached to the pageservers of this host."""
+        """List the cluster's tenants, or without a control plane those that are attached to this host's pageservers."""
         if self.control_plane is not None:
             return [_tenant(found) for found in self.control("GET", "/control/v1/project") if not found["purging"]]
         return [tenant for node in self.nodes(PAGESERVER) for tenant in self._tenants_of(node)]
 
     def report(self, path: str) -> Any:
-        """None without a control plane, or from one of a release that lacks this route. Raises RequestFailed."""
+        """Fetch a report from the control plane.
+
+        Return None without a control plane, or if its release lacks this route. Raises RequestFailed.
+        """
         try:
             return self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, path, _DIAGNOSIS_S)
         except RequestFailed as error:
@@ -146,13 +152,13 @@ class Cluster:
             yield Tenant(tenant, int(pageserver.id), [Timeline(timeline["timeline_id"]) for timeline in found])
 
     def tenant(self, name: str) -> Tenant:
-        """By its id, or by the id or name of its project. Raises ConfigError."""
+        """Find a tenant by its ID, or by its project's ID or name. Raises ConfigError."""
         tenants = self.tenants()
         found = [tenant for tenant in tenants if name in (tenant.id, tenant.project_id)]
         return self._only(found or [tenant for tenant in tenants if tenant.name == name], "tenant", name)
 
     def timeline(self, name: str, among: list[Tenant] | None = None) -> tuple[Tenant, Timeline]:
-        """By its id, or as PROJECT/BRANCH, each a name or an id. Raises ConfigError."""
+        """Find a timeline by its ID, or as PROJECT/BRANCH, where each is a name or an ID. Raises ConfigError."""
         found = [
             (tenant, timeline)
             for tenant in (self.tenants() if among is None else among)

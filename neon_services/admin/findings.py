@@ -12,7 +12,7 @@ _Answer = tuple[NodeStatus, set[str] | None, dict[str, int]]  # the status, what
 
 
 def findings(cluster: Cluster) -> Findings:
-    """Raises RequestFailed."""
+    """Return the control plane's findings, or diagnose the cluster here if it gives none. Raises RequestFailed."""
     if (found := cluster.report("/control/v1/health")) is not None:
         return msgspec.convert(found, Findings)
     return _judge_here(cluster)

@@ -303,7 +303,10 @@ def _consent(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def _login(arguments: argparse.Namespace, *, for_follower: bool) -> dict[str, str]:
-    """Those of libpq's parameters that are given. A follower runs on another host, and gets the certificate's text."""
+    """Return the libpq parameters that the command line gives.
+
+    A follower runs on another host, so it gets the certificate's text instead of a path.
+    """
     login = {name: value for name in _LOGIN if (value := getattr(arguments, name))}
     if "://" in login.get("host", "") or "=" in login.get("host", ""):
         raise ConfigError("--host takes no connection string: use --port, --user, --dbname and --password-stdin")
@@ -378,7 +381,7 @@ def _node(kind: str, node_id: str, *addresses: str) -> Node:
 
 
 def find_cluster(arguments: argparse.Namespace) -> Cluster:
-    """Raises ConfigError."""
+    """Return the cluster that the command line selects. Raises ConfigError."""
     if arguments.local or arguments.data:
         data = arguments.data or DEFAULT_DATA
         try:

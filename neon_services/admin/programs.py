@@ -117,7 +117,10 @@ def _forwarded(arguments: Namespace) -> Iterator[str]:
 
 
 def _run(argv: list[str], arguments: Namespace, **options: Any) -> Result:
-    """Without --json the output appears at once, because a check can take hours. Raises the program's error."""
+    """Run a program, and raise its error if it fails.
+
+    Without --json the output appears at once, because a check can take hours.
+    """
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the program ends too
     options |= {"stdout": subprocess.PIPE if arguments.json else None, "stderr": subprocess.PIPE}
     with subprocess.Popen([*argv, *_forwarded(arguments)], text=True, errors="replace", **options) as program:

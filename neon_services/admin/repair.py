@@ -20,7 +20,7 @@ from neon_services.protocols.safekeeper_messages import TermHistory, TermLsn
 
 @dataclass(frozen=True)
 class Copy:
-    """What one safekeeper has of a timeline."""
+    """One safekeeper's copy of a timeline."""
 
     history: TermHistory
     flush_lsn: Lsn
@@ -33,7 +33,7 @@ class Copy:
         return cls(term_history.up_to(history, flush_lsn), flush_lsn, parse_lsn(status["commit_lsn"]))
 
     def conflict(self, newer: "Copy") -> Lsn | None:
-        """Where the log of a newer leader leaves this one, if this one has commits behind that."""
+        """Return the LSN at which a newer leader's log forks from this copy, if this copy has commits after that LSN."""
         if not self.history or not newer.history or newer.history[-1].term <= self.history[-1].term:
             return None
         fork = term_history.divergence_lsn(newer.history, self.history, self.flush_lsn)
@@ -41,7 +41,7 @@ class Copy:
 
 
 def divergences(copies: dict[int, Copy]) -> list[str]:
-    """One sentence for each safekeeper that has commits which the others would overwrite."""
+    """Return a message for each safekeeper that has commits which the others would overwrite."""
     found = []
     for node_id, copy in copies.items():
         forks = {other: fork for other in copies if (fork := copy.conflict(copies[other])) is not None}
@@ -81,19 +81,19 @@ class _Members:
         return [node for node in self.answers if node.id in self.copies]
 
     def pageserver_lsn(self) -> Lsn:
-        """Raises RequestFailed."""
+        """Return the timeline's last record LSN on its pageserver. Raises RequestFailed."""
         pageserver = self._cluster.node(PAGESERVER, self.tenant.pageserver)
         return parse_lsn(self._cluster.client.call(Scope.PAGESERVER_API, "GET", pageserver.http, self.path)["last_record_lsn"])
 
 
 def end_lsn(cluster: Cluster, name: str) -> Lsn:
-    """How far the pageserver has WAL, or can get it from the safekeepers that answer."""
+    """Return the LSN up to which the pageserver has WAL, or can get it from the safekeepers that answer."""
     members = _Members(cluster, name)
     return max([members.pageserver_lsn(), *(copy.flush_lsn for copy in members.copies.values())])
 
 
 def wait_for_commits(cluster: Cluster, name: str) -> None:
-    """Until the pageserver has every commit that was acknowledged. Raises RequestFailed."""
+    """Wait until the pageserver has every acknowledged commit. Raises RequestFailed."""
     members = _Members(cluster, name)
     if cluster.control_plane is not None and any(copy.flush_lsn > copy.commit_lsn for copy in members.copies.values()):
         cluster.confirm_commits(members.timeline)

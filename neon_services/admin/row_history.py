@@ -111,7 +111,10 @@ def _undone(table: Any) -> str:
 
 
 def _undo(cluster: Cluster, arguments: Namespace) -> Result | None:
-    """Without --apply or --try, only SQL goes to standard output, so that it can be saved or piped."""
+    """Run the undo command.
+
+    Without --apply or --try, only SQL goes to standard output, so that it can be saved or piped.
+    """
     options = {"transaction_ids": arguments.id[1:], "transaction_id": next(iter(arguments.id), None)}
     options |= {name: getattr(arguments, name) for name in _UNDO_OPTIONS}
     is_live = arguments.apply or arguments.trial

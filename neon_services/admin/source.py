@@ -29,7 +29,7 @@ class Source:
         self._login = {"application_name": "neon-admin", "sslmode": sslmode, **login}
 
     def describe(self) -> dict[str, Any]:
-        """For the control plane. Refuses a server that no cluster can import."""
+        """Describe the source for the control plane. Refuses a server that no cluster can import."""
         return asyncio.run(self._describe())
 
     async def _describe(self) -> dict[str, Any]:

@@ -23,7 +23,7 @@ _CHUNK_BYTES = 1 << 20
 
 
 def member(name: str, content: bytes) -> bytes:
-    """One file of a tar archive."""
+    """Encode one file as a member of a tar archive."""
     header = tarfile.TarInfo(name)
     header.size, header.mode, header.mtime = len(content), 0o600, int(time.time())
     return header.tobuf(tarfile.GNU_FORMAT) + content + bytes(-len(content) % tarfile.BLOCKSIZE)
@@ -43,7 +43,7 @@ class StockTar:
         return self._files[CONTROL_FILE]
 
     def data(self, fullbackup: IO[bytes] | io.RawIOBase, *, with_wal: bool) -> Iterator[bytes]:
-        """Raises ProtocolViolation."""
+        """Yield the rewritten members of the fullbackup. Raises ProtocolViolation."""
         try:
             with tarfile.open(fileobj=fullbackup, mode="r|", bufsize=1 << 16) as archive:
                 for header in archive:

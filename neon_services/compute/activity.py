@@ -113,7 +113,7 @@ class ActivityWatch:
         return seals
 
     async def run(self, socket_directory: str, port: int, major: int = 0, superuser: str = SUPERUSER) -> None:
-        """Until cancelled."""
+        """Poll Postgres for activity, until cancelled."""
         numbers = itertools.count()
         while True:
             try:

@@ -74,7 +74,7 @@ class ExternalApi:
     """The API on ``--external-http-port``."""
 
     def __init__(self, node: ComputeNode, verifier: TokenVerifier | None, *, obeys_this_machine: bool = True) -> None:
-        """Without a ``verifier`` it takes orders from this machine, or from nobody."""
+        """Set up the API. Without a ``verifier`` it accepts commands from this machine only, or none at all."""
         self._node = node
         self._verifier = verifier
         self._obeys_this_machine = obeys_this_machine
@@ -165,7 +165,7 @@ class ExternalApi:
         return _json(None)
 
     async def _seal(self, request: web.Request) -> web.Response:
-        """Before an idle suspension, which may follow only if the answer is true."""
+        """Seal an idle compute before its suspension, which may follow only if the answer is true."""
         if not (idle_ms := request.query.get("idle_ms", "")).isdecimal() or len(idle_ms) > 15:
             raise ConfigError("idle_ms must be the milliseconds for which the compute has to have been idle")
         self._serving("seal")

@@ -218,7 +218,7 @@ async def _until_signal(work: "asyncio.Task[int]") -> int:
 
 
 async def _linger(node: ComputeNode, signalled: asyncio.Event) -> None:
-    """After a failed start or a termination by HTTP, let the manager read /status for a while."""
+    """Wait a while after a failed start or a termination by HTTP, so that the manager can still read /status."""
     failed_start = node.status.current is Status.FAILED and node.times.total_startup_ms == 0
     if not failed_start and not node.stopped_by_http:
         return

@@ -100,7 +100,10 @@ class PostgresSettings:
 
 
 def positions_file(pgdata: Path) -> Path:
-    """Where the walproposer tells the server how far pageservers are; it starts before there is a data directory."""
+    """Return the file in which the walproposer tells Postgres the pageservers' positions.
+
+    It is outside the data directory, because the walproposer starts before that exists.
+    """
     return pgdata.with_name(f"{pgdata.name}.positions")
 
 
@@ -115,7 +118,7 @@ def _unquoted(value: str) -> str:
 
 
 def read_system_settings(content: bytes) -> dict[str, str]:
-    """What ALTER SYSTEM has set, without what would part the compute from its storage."""
+    """Return the settings of ALTER SYSTEM, without those that would cut the compute off from its storage."""
     settings: dict[str, str] = {}
     for line in content.decode("latin-1").split("\n"):  # splitlines() takes bytes of UTF-8 for ends of lines, too
         match = re.fullmatch(r"([A-Za-z_\x80-\xff][\w.$\x80-\xff]*) = '(.*)'", line)
@@ -278,7 +281,7 @@ def make_pg_hba(system_user: str | None, *, library_asks: bool = False, superuse
 
 
 def make_pg_ident(system_user: str | None, superuser: str = SUPERUSER) -> str:
-    """Which system user is the superuser."""
+    """Return a pg_ident.conf that maps the system user to the superuser."""
     stand_in = "" if superuser == SUPERUSER else f'neon {system_user} "{superuser}"\n'
     return f"neon {system_user} {SUPERUSER}\n{stand_in}" if system_user else ""
 

@@ -10,7 +10,7 @@ _reported_at = 0.0
 
 
 def report_progress() -> None:
-    """For any thread, and cheap enough for each file or piece."""
+    """Report that the start or stop advances. This is safe in any thread, and cheap enough for each file or piece."""
     global _reported_at
     if (now := time.monotonic()) > _reported_at + _PERIOD_S:
         _reported_at = now

@@ -63,7 +63,7 @@ def config_of(spec: ComputeSpec, pg_version: int, positions_file: Path) -> dict[
 
 
 class ProposerProgram:
-    """How the process comes into being.
+    """Launches the walproposer process.
 
     Where the program is loaded in this process, it is forked right here, before there is an event loop, and then waits for its
     arguments. Importing it would take longer than the election.
@@ -76,11 +76,11 @@ class ProposerProgram:
 
     @classmethod
     def to_execute(cls) -> "ProposerProgram":
-        """For a process with an event loop, which must not be forked."""
+        """Return a launcher that executes a new interpreter, for a process with an event loop, which must not be forked."""
         return cls([sys.executable, "-m", _MODULE])
 
     def discard(self) -> None:
-        """It will not be started."""
+        """Kill the forked process, if any, because no walproposer will be started."""
         if self._forked is not None:
             self._forked.kill()
             self._forked.communicate()
@@ -106,7 +106,7 @@ class ProposerProgram:
 
     @staticmethod
     def _wait_and_run() -> NoReturn:
-        """In the child, and to its end: Popen never comes to execute anything."""
+        """Wait in the forked child for the arguments, and run the walproposer to its end. Popen never reaches its exec."""
         die_with_parent(os.getppid(), "KILL")()
         close_descriptors()  # one of them tells Popen that all is well
         line = b""
@@ -123,7 +123,7 @@ def _write_line(process: "subprocess.Popen[bytes]", value: Any) -> None:
 
 
 class ProposerChild:
-    """One run of the process."""
+    """One run of the walproposer process."""
 
     def __init__(self, on_commit: Callable[[Lsn], None]) -> None:
         self._on_commit = on_commit
@@ -154,7 +154,7 @@ class ProposerChild:
 
     @property
     def pid(self) -> int | None:
-        """None unless it runs."""
+        """Return the walproposer's pid, or None unless it runs."""
         return None if self._process is None or self.ended.done() else self._process.pid
 
     async def _read(self) -> None:

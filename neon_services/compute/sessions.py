@@ -41,7 +41,7 @@ def with_any_text(session: Session) -> Session:
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """Where the compute's Postgres listens."""
+    """The address of the compute's Postgres, and the superuser that connects to it."""
 
     socket_directory: str
     port: int
@@ -64,7 +64,7 @@ class Server:
         return with_any_text(session)
 
     async def checkpoint(self) -> None:
-        """On a standby, a restartpoint. Raises NeonError."""
+        """Run a checkpoint, which on a standby is a restartpoint. Raises NeonError."""
         try:
             async with await self.connect() as session:
                 await session.execute("CHECKPOINT")

@@ -38,7 +38,7 @@ class Role:
 
 @dataclass(frozen=True, slots=True)
 class PageserverAddress:
-    """Where the page service listens, and the connection string that says so."""
+    """The address of the page service, with the connection string that names it."""
 
     connstring: str
     host: str
@@ -79,7 +79,7 @@ class ComputeSpec:
 
     @property
     def is_read_only(self) -> bool:
-        """Whether it is a hot standby."""
+        """Return whether the compute is a hot standby."""
         return self.is_replica or self.static_lsn is not None
 
     def setting(self, name: str) -> str | None:

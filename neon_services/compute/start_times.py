@@ -5,13 +5,13 @@ from dataclasses import dataclass, field
 
 
 def milliseconds_since(started_s: float) -> int:
-    """From a reading of the monotonic clock until now."""
+    """Return the milliseconds since a reading of the monotonic clock."""
     return round((time.monotonic() - started_s) * 1000)
 
 
 @dataclass(slots=True)
 class StartTimes:
-    """How long the parts of the start took, as ``GET /metrics.json`` shows them."""
+    """The durations of the parts of a start, as ``GET /metrics.json`` shows them."""
 
     sync_safekeepers_ms: int = 0
     basebackup_ms: int = 0

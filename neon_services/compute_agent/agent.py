@@ -45,7 +45,7 @@ class EndpointTls(ServerTls):
     """The certificate of all endpoints. Postgres reads a new one when it is told to, and not by itself."""
 
     def __init__(self, key_file: Path, cert_file: Path) -> None:
-        """Raises ConfigError for files that do not belong together."""
+        """Load the key and the certificate. Raises ConfigError for files that do not belong together."""
         self.on_change: Callable[[], object] = lambda: None
         self.pem = b""  #: key and certificate
         super().__init__(key_file, cert_file)
@@ -104,7 +104,7 @@ class Agent:
         self._endpoints = {endpoint.id: endpoint for endpoint in endpoints if endpoint.file is not None}
 
     async def keep_measuring(self) -> None:
-        """Until cancelled."""
+        """Sample the running endpoints and save their meters periodically, until cancelled."""
         while True:
             began = time.monotonic()
             self._endpoints = {i: endpoint for i, endpoint in self._endpoints.items() if endpoint.file or endpoint.users}
@@ -114,7 +114,7 @@ class Agent:
             await asyncio.sleep(began + INTERVAL_S - time.monotonic())
 
     async def keep_watching(self) -> None:
-        """Until cancelled."""
+        """Kill hung computes and keep the probes of storage nodes up to date, until cancelled."""
         while True:
             running = list(filter(None, map(self._endpoints.get, self._place.running)))
             for endpoint in running:
@@ -123,7 +123,7 @@ class Agent:
             await asyncio.sleep(hangs.PERIOD_S)
 
     def problems(self, among: Iterable[str] | None = None) -> dict[str, Problem]:
-        """Of these endpoints, or of all. Asks no compute."""
+        """Return the known problems of these endpoints, or of all, without asking any compute."""
         endpoints = self._endpoints.values() if among is None else filter(None, map(self._endpoints.get, among))
         return {endpoint.id: problem for endpoint in endpoints if (problem := endpoint.problem())}
 
@@ -266,7 +266,7 @@ class Agent:
         return await self._known(endpoint_id).start_pooler()
 
     async def checkpoint(self, endpoint_id: str) -> None:
-        """Have a running endpoint write its dirty buffers."""
+        """Tell a running endpoint to write its dirty buffers."""
         await self._known(endpoint_id).checkpoint()
 
     async def verifier(self, endpoint_id: str, role: str) -> str:
@@ -291,7 +291,7 @@ class Agent:
             await endpoint.delete()
 
     def room(self) -> dict[str, float]:
-        """How many endpoints run and how many may, and the same of compute units."""
+        """Return the host's capacity and its use, in running endpoints and in compute units."""
         place = self._place
         return {
             "running": len(place.running),
@@ -302,16 +302,16 @@ class Agent:
         }
 
     def figures(self) -> dict[str, dict[str, float]]:
-        """What endpoints measure, by id."""
+        """Return each endpoint's figures for metrics, by endpoint ID."""
         return {endpoint_id: endpoint.figures() for endpoint_id, endpoint in self._endpoints.items()}
 
     async def describe(self, endpoint_id: str) -> dict[str, Any]:
-        """One endpoint."""
+        """Refresh and describe the state of one endpoint."""
         await self._known(endpoint_id).look()
         return self._known(endpoint_id).describe()
 
     async def describe_all(self, tenant: str | None = None) -> list[dict[str, Any]]:
-        """All endpoints, or those of one tenant."""
+        """Describe all endpoints, or those of one tenant."""
         chosen = [
             e for e in self._endpoints.values() if e.file and tenant in (None, e.file.wanted.config["spec"].get("tenant_id"))
         ]

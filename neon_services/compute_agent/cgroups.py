@@ -48,7 +48,9 @@ def limits(compute_units: float) -> dict[str, str]:
 
 
 def guarantees(reserved_units: float) -> dict[str, str]:
-    """The same for what the endpoint gets when the host is busy. memory.high would stall backends on a host without swap."""
+    """Return the control group's files that guarantee an endpoint its share of a busy host. memory.high would stall backends on
+    a host without swap.
+    """
     return {
         "cpu.weight": str(min(round(max(reserved_units, UNRESERVED_UNITS) * _WEIGHT_PER_UNIT), 10_000)),
         "memory.low": str(int(reserved_units * UNIT_MEMORY_BYTES)),
@@ -115,7 +117,7 @@ class CgroupLauncher:
             ) from None
 
     def computes_end(self) -> bool:
-        """When the host is shut down: in a moment systemd kills whatever is left."""
+        """Return whether the host is shutting down, in which case systemd is about to kill whatever is left."""
         state = subprocess.run(["systemctl", "is-system-running"], capture_output=True, text=True, check=False)
         return state.stdout.strip() == "stopping"
 
@@ -135,11 +137,11 @@ class CgroupLauncher:
                     log.error("%s runs without the limit %s = %s: %s", endpoint_id, name, value, error)
 
     def resources(self, endpoint_id: str, pid: int) -> Resources:
-        """From the endpoint's group: the unit hides other users' processes."""
+        """Read the endpoint's resource use from its control group, because the unit hides other users' processes."""
         return of_cgroup(self._top / endpoint_id)
 
     def user(self, port: int) -> int:
-        """One for each port."""
+        """Return the UID of this port's Postgres. Each port has its own."""
         return sandbox.FIRST_UID + port
 
     def wrapper(self, directory: Path) -> list[str]:
@@ -147,11 +149,11 @@ class CgroupLauncher:
         return [sys.executable, "-m", sandbox.__name__, str(directory), str(self._top / directory.name)]
 
     def has(self, endpoint_id: str, pid: int) -> bool:
-        """When it is in the endpoint's group. Raises OSError when there is none."""
+        """Return whether the process is in the endpoint's control group. Raises OSError if there is no such group."""
         return str(pid) in (self._top / endpoint_id / "cgroup.procs").read_text().split()
 
     def endpoints(self) -> set[str]:
-        """Those that have a group."""
+        """Return the endpoints that have a control group."""
         return {group.name for group in self._top.iterdir() if group.is_dir()} - {OWN, _START}
 
     async def clear(self, directory: Path, *, crashed: bool) -> bool:

@@ -67,7 +67,7 @@ class _Answer:
 
     @classmethod
     def parse(cls, content: bytes) -> Self:
-        """Raises ValueError."""
+        """Parse compute_ctl's answer to /status. Raises ValueError."""
         try:
             answer = json.loads(content)
             status, error, used, changes = map(answer.get, ("status", "error", "last_active", "catalog_changes"))
@@ -94,7 +94,7 @@ class Compute:
     """A compute_ctl that was started, or found running. Its Postgres serves once ``wait_ready`` has returned."""
 
     def __init__(self, directory: Directory, launcher: Launcher) -> None:
-        """Raises OSError."""
+        """Open the socket for compute_ctl's notifications. Raises OSError."""
         self._directory = directory
         self._launcher = launcher
         self._notifications = NotifySocket(directory.path / "notify", directory.owner, self._on_message)
@@ -121,7 +121,7 @@ class Compute:
         self._stillness, self._hangs = Stillness(), False
 
     def environment(self) -> dict[str, str]:
-        """Ours, and where compute_ctl says how it is."""
+        """Return compute_ctl's environment: the agent's own, plus the socket to which compute_ctl reports its state."""
         own = {"HOME": str(self._directory.path), "NOTIFY_SOCKET": str(self._directory.path / "notify")}
         return {**os.environ, **own, "NEON_BEHIND_PROXY": "1"}  # postgres_ext/neon/tcp_gate.c
 
@@ -168,7 +168,7 @@ class Compute:
         self._decide(self.error or "the compute ended while it started")
 
     def _named_by(self, pid_file: BinaryIO) -> int:
-        """Raises OSError, ValueError."""
+        """Return the pid in a pid file, if that process belongs to the endpoint. Raises OSError, ValueError."""
         pid = int(pid_file.readline(32))
         if not self._launcher.has(self._directory.path.name, pid):
             raise ProcessLookupError(f"process {pid} does not belong to the endpoint")
@@ -206,7 +206,10 @@ class Compute:
             raise ComputeFailed(problem or self.error or "Postgres ended as soon as it had started", code=self._error_code)
 
     async def _wait_while_advancing(self, done: "asyncio.Future[Any]", timeout_s: float) -> bool:
-        """Whether it is done before the compute has made no progress for so long. Unlogged tables can have any size."""
+        """Wait for ``done``, and return False if the compute makes no progress for ``timeout_s``.
+
+        There is no overall limit, because unlogged tables can have any size.
+        """
         left_s = timeout_s
         while left_s > 0 and not (await asyncio.wait([done], timeout=left_s))[0]:
             left_s = min(timeout_s, self.advanced_at + timeout_s - time.time())
@@ -228,17 +231,20 @@ class Compute:
 
     @property
     def serves(self) -> bool:
-        """Whether it accepts connections, as far as anybody can know: Postgres and compute_ctl live at this moment."""
+        """Return whether the compute accepts connections, as far as can be known: Postgres and compute_ctl are alive now."""
         parts = (self._process, self._postmaster)
         return not self._is_stopping and not self._was_asked_to_stop and all(part is not None and part.alive for part in parts)
 
     @property
     def trouble(self) -> Problem | None:
-        """Why it does not serve its clients although its processes live."""
+        """Return why the compute does not serve its clients although its processes are alive, or None."""
         return Problem(Cause.HANG, "compute_ctl hangs") if self._hangs else self._trouble
 
     def kill_if_hung(self) -> None:
-        """To be called once in each period of ``hangs.py``. compute_ctl watches Postgres, but cannot watch itself."""
+        """Kill the compute if compute_ctl hangs: it watches Postgres, but cannot watch itself.
+
+        Call this once in each period of ``hangs.py``.
+        """
         if self._process is None or self._postmaster is None or not self.serves:
             return
         periods = self._stillness.look(self._process.pid)
@@ -259,12 +265,15 @@ class Compute:
         self.last_active = (await self._request("GET", "/status?look", timeout_s=timeout_s)).last_active or self.last_active
 
     async def seal(self, idle_s: float) -> bool:
-        """Whether it may be suspended now; see ``compute/node/keep_awake.py``. Raises ComputeFailed."""
+        """Ask whether the compute may be suspended now (``compute/node/keep_awake.py``). Raises ComputeFailed."""
         status, content = await self._exchange("POST", f"/seal?idle_ms={int(idle_s * 1000)}", None, REQUEST_TIMEOUT_S)
         return status == 404 or (status, content) == (200, b"true")  # 404: it is of a release before 0.8.0, or runs a job
 
     async def measure(self) -> tuple[Resources, dict[str, int]]:
-        """What the kernel and compute_ctl know of it, as far as they answer. That is no activity for Postgres."""
+        """Return the compute's resource use and figures, as far as the kernel and compute_ctl answer.
+
+        This does not count as activity in Postgres.
+        """
         name, resources, figures = self._directory.path.name, Resources(), {}
         try:
             if self._process is not None:
@@ -288,7 +297,7 @@ class Compute:
         await self._request("POST", "/promote", config, _PROMOTE_TIMEOUT_S)
 
     async def checkpoint(self) -> None:
-        """Raises ComputeFailed."""
+        """Ask compute_ctl for a checkpoint. Raises ComputeFailed."""
         status, _ = await self._exchange("POST", "/checkpoint", None, REQUEST_TIMEOUT_S)
         if status != 200:
             raise ComputeFailed(f"compute_ctl has made no checkpoint: status {status}")

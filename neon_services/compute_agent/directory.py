@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class Directory:
-    """That of one endpoint."""
+    """The working directory of one endpoint."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -33,7 +33,7 @@ class Directory:
         return self.path.stat().st_uid
 
     def make(self, owner: int) -> None:
-        """Have it for this user."""
+        """Create the directory if it is missing, and give it to this user."""
         for path in (self.path, self.path / "tmp"):
             path.mkdir(mode=0o700, exist_ok=True)
             os.lchown(path, owner, -1)
@@ -65,7 +65,7 @@ class Directory:
 
 
 class Trash:
-    """Where directories of computes that have ended wait for their deletion: they may be large."""
+    """Holds the directories of ended computes until they are deleted in the background, because they may be large."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

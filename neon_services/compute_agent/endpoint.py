@@ -63,7 +63,7 @@ class _Failure:
 
 
 class _State(Enum):
-    """Of an endpoint, as the holder of its lock sees it: a start is over before the lock is released."""
+    """An endpoint's state as the holder of its lock sees it. A start is over before the lock is released."""
 
     SUSPENDED = auto()  #: it has no compute
     SERVING = auto()  #: its compute accepts connections
@@ -71,7 +71,7 @@ class _State(Enum):
 
 
 class _Change(Enum):
-    """What a request means for a compute that serves."""
+    """The effect of a request on a serving compute."""
 
     REFUSE = auto()  #: it was made before a failover, and would revert that
     PROMOTE = auto()  #: the standby becomes the primary
@@ -203,11 +203,11 @@ class Endpoint:
         return file.first_port + POOLER_OFFSET
 
     async def checkpoint(self) -> None:
-        """Raises ApiError, ComputeFailed."""
+        """Ask the running compute for a checkpoint. Raises ApiError, ComputeFailed."""
         await self._serving()[0].checkpoint()
 
     async def verifier(self, role: str) -> str:
-        """What a proxy checks the password of a pooled client with. Raises ApiError, ComputeFailed."""
+        """Return the verifier against which a proxy checks a pooled client's password. Raises ApiError, ComputeFailed."""
         return await self._serving()[0].verifier(role)
 
     async def collations(self, refreshed: str) -> CollationReport:
@@ -220,7 +220,7 @@ class Endpoint:
 
     @property
     def stale_indexes(self) -> str:
-        """For the alert on collation mismatches."""
+        """Return the compute's outdated indexes, for the alert on collation mismatches."""
         return "" if self._compute is None else self._compute.stale_indexes
 
     def _serving(self) -> tuple[Compute, EndpointFile]:
@@ -230,7 +230,7 @@ class Endpoint:
 
     @property
     def serves(self) -> bool:
-        """Whether it runs."""
+        """Return whether the endpoint's compute accepts connections."""
         return self._state is _State.SERVING
 
     @property
@@ -336,7 +336,7 @@ class Endpoint:
         }
 
     def problem(self) -> Problem | None:
-        """Why its clients fail, or did so lately. Asks no compute."""
+        """Return why the endpoint's clients fail or have failed recently, without asking the compute."""
         now, trouble = time.time(), self._compute.trouble if self._compute is not None and self.serves else None
         if trouble is not None and trouble.cause == Cause.HANG:
             return trouble
@@ -361,11 +361,11 @@ class Endpoint:
 
     @property
     def used_at(self) -> float | None:
-        """When it was last asked for or seen in use; None unless it runs."""
+        """Return when the endpoint was last requested or seen in use, or None unless it runs."""
         return None if self._compute is None else max(self._used_at, self._compute.last_active or 0.0)
 
     def figures(self) -> dict[str, float]:
-        """For metrics; none unless it runs."""
+        """Return the endpoint's figures for metrics, which are empty unless it runs."""
         if self._compute is None or self.file is None:
             return {}
         return self._compute.figures | {"missing_units": self.file.wanted.min_compute_units - self.file.reserved_units}
@@ -434,7 +434,7 @@ class Endpoint:
             self._place.parking.drop(self.id)
 
     def _reservable(self, wanted: Wanted) -> float:
-        """Its minimum if that fits; else what it has."""
+        """Return the compute units to reserve: the endpoint's minimum if that fits, or else at most what it has now."""
         fits = wanted.min_compute_units <= self._place.free_units(but=self.id)
         return wanted.min_compute_units if fits else min(self._place.reserved.get(self.id, 0), wanted.min_compute_units)
 
@@ -488,7 +488,7 @@ class Endpoint:
         self.reload()
 
     async def _prepare(self, wanted: Wanted, reserved_units: float) -> None:
-        """Have a port, and a directory with all that compute_ctl needs."""
+        """Choose a port, and prepare a directory with everything that compute_ctl needs."""
         await self._clear(crashed=True)
         if shutil.disk_usage(self._file_path.parent).free < _ROOM_BYTES:
             await self._place.trash.empty()
@@ -599,7 +599,10 @@ class Endpoint:
         return seconds_until_idle(time.time(), used_at, self.file.wanted.idle_timeout_s)
 
     async def _suspend_when_idle(self, compute: Compute) -> None:
-        """Until the compute ends, for whatever reason. It is asked when it could be idle, and no oftener."""
+        """Suspend the compute when it is idle, and return when it ends for any reason.
+
+        The compute is asked only when it could be idle.
+        """
         wait_s = self._seconds_until_idle(compute)
         while not await compute.wait_end(wait_s):
             async with self._lock:

@@ -18,7 +18,7 @@ _PLAIN_ORDER_S = 5.0
 
 
 class FollowerJob(Upgrade):
-    """In the sandbox of an endpoint, because libpq talks to a host that a client has named."""
+    """A follower's job. It runs in an endpoint's sandbox, because libpq talks to a host that a client has named."""
 
     _unanswered = 0
 
@@ -27,7 +27,7 @@ class FollowerJob(Upgrade):
         return self.file is not None and not self.file.wanted.config["spec"].get("project_id")
 
     async def follow(self, wanted: Wanted, request: dict[str, Any]) -> Report:
-        """Raises ApiError, ComputeFailed, OSError."""
+        """Pass an order to the job, starting it if needed, and return its report. Raises ApiError, ComputeFailed, OSError."""
         job, is_plain = await asyncio.shield(self._running(wanted)), not request.get("question")
         try:
             async with asyncio.timeout(_PLAIN_ORDER_S if is_plain else None):
@@ -69,7 +69,7 @@ class FollowerJob(Upgrade):
         self._job = None
 
     async def delete(self) -> None:
-        """No stream outlives the answer."""
+        """End the job and delete it, so that nothing streams once this returns."""
         async with self._lock:
             await self._end()
         await super().delete()

@@ -67,7 +67,7 @@ class HistoryJobs:
         self._entries: dict[str, _Entry] = {}  # oldest first
 
     def start(self, job_id: str, owner: str, wanted: Wanted) -> None:
-        """Only requests with the same ``owner`` see the job. Raises ApiError."""
+        """Start a history job, which only requests with the same ``owner`` can see. Raises ApiError."""
         if not job_id.startswith(JOB_PREFIX) or job_id in self._entries or not wanted.is_history:
             raise ApiError(400, f"a history job needs spec.history, and a new id that begins with {JOB_PREFIX}")
         entry = _Entry(owner, str(wanted.config["spec"].get("project_id")))

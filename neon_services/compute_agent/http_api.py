@@ -27,7 +27,10 @@ _OPEN_PATHS = frozenset({"/metrics", "/v1/status"})
 
 
 def _authorize(keys: KeyRing, agent_id: str) -> Any:
-    """Only what names this host is taken: other tokens open more, and here everybody with a shell could take them up."""
+    """Return a middleware that accepts only tokens that name this host.
+
+    Other tokens open more, and anybody with a shell on this host could capture them.
+    """
 
     @web.middleware
     async def check(

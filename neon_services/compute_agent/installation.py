@@ -46,7 +46,7 @@ class SettingsToCheck(msgspec.Struct):
 
 
 def _check_needs_of_computes(values: dict[str, str], libraries: list[str]) -> None:
-    """Raises ApiError for what Postgres starts with, but a compute cannot commit with."""
+    """Raise ApiError for settings with which Postgres starts but a compute cannot commit."""
     least = {
         "max_wal_senders": 2,  # the walproposer and its successor
         "max_replication_slots": 2,
@@ -126,7 +126,10 @@ class Installation:
         return data
 
     def _postgres(self, major: int, arguments: Sequence[str], statements: str = "") -> str:
-        """Its output. A library reports a bad value of its settings by a warning only, so that is a refusal, too."""
+        """Run postgres and return its output.
+
+        A library reports a bad setting only by a warning, so a warning also raises ApiError.
+        """
         done = self._run(major, "postgres", arguments, statements)
         if (reason := complaints(done.stderr)) or done.returncode:
             raise ApiError(422, reason or f"postgres ended with status {done.returncode}: {done.stderr.strip()[-500:]}")

@@ -25,15 +25,15 @@ class Launcher(Protocol):
         ...
 
     def resources(self, endpoint_id: str, pid: int) -> Resources:
-        """What the endpoint with this compute_ctl uses. Raises OSError."""
+        """Return the resource use of the endpoint whose compute_ctl has this pid. Raises OSError."""
         ...
 
     def user(self, port: int) -> int:
-        """Who runs the Postgres of this port."""
+        """Return the UID that runs the Postgres of this port."""
         ...
 
     def wrapper(self, directory: Path) -> list[str]:
-        """What comes before a command that is to have the rights of the endpoint in this directory, and no more."""
+        """Return the prefix that runs a command with exactly the rights of the endpoint in this directory."""
         ...
 
     def has(self, endpoint_id: str, pid: int) -> bool:
@@ -41,11 +41,14 @@ class Launcher(Protocol):
         ...
 
     def endpoints(self) -> set[str]:
-        """Those of which something may run, even if their files are gone."""
+        """Return the endpoints that may still have processes, even if their files are gone."""
         ...
 
     async def clear(self, directory: Path, *, crashed: bool) -> bool:
-        """No compute_ctl runs there: remove what the last one has left elsewhere. Whether the directory is to go, too."""
+        """Remove what an ended compute_ctl has left outside its directory.
+
+        Return whether the directory should be deleted too.
+        """
         ...
 
     def close(self) -> None:
@@ -61,7 +64,7 @@ class ProcessLauncher:
         self._template.prepare()
 
     def computes_end(self) -> bool:
-        """Always."""
+        """Return True, because these computes always end with the agent."""
         return True
 
     async def launch(self, start: Start) -> int:
@@ -69,10 +72,10 @@ class ProcessLauncher:
         return await self._template.start(start)
 
     def limit(self, endpoint_id: str, compute_units: float, reserved_units: float = 0) -> None:
-        """Nothing: these are for machines that are somebody's own."""
+        """Set no limits, because this launcher is for personal machines."""
 
     def resources(self, endpoint_id: str, pid: int) -> Resources:
-        """From /proc."""
+        """Read the resource use of the process tree from /proc."""
         return of_process_tree(pid)
 
     def user(self, port: int) -> int:
@@ -80,19 +83,22 @@ class ProcessLauncher:
         return os.geteuid()
 
     def wrapper(self, directory: Path) -> list[str]:
-        """Nothing."""
+        """Return no prefix, because endpoints run with the agent's own rights."""
         return []
 
     def has(self, endpoint_id: str, pid: int) -> bool:
-        """Always: the agent can do nothing to a process that the endpoint could not."""
+        """Return True, because the agent can do nothing to a process that the endpoint could not do itself."""
         return True
 
     def endpoints(self) -> set[str]:
-        """None: they have ended with the last agent."""
+        """Return no endpoints, because all have ended with the previous agent."""
         return set()
 
     async def clear(self, directory: Path, *, crashed: bool) -> bool:
-        """After a crash the next compute_ctl looks in the directory for what still runs."""
+        """Remove the shared memory, but keep everything after a crash.
+
+        The next compute_ctl then looks in the directory for processes that still run.
+        """
         shared_memory = directory / "pgdata/pg_dynshmem"
         if not crashed and shared_memory.is_symlink():
             shutil.rmtree(shared_memory.readlink(), ignore_errors=True)

@@ -29,7 +29,7 @@ WINDOW_S = 3600
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """One run of an endpoint at one moment."""
+    """The measurements of one run of an endpoint at one moment."""
 
     project: str
     branch: str
@@ -71,10 +71,10 @@ def _sample(before: Reading, now: Reading) -> Sample:
 
 
 class Metering:
-    """That of one host."""
+    """The meters and recent samples of one host."""
 
     def __init__(self, path: Path) -> None:
-        """Raises OSError."""
+        """Load the saved meters. Raises OSError."""
         self._path = path
         self._saved = _Saved()
         try:
@@ -92,7 +92,7 @@ class Metering:
 
     @property
     def meters(self) -> dict[str, Meter]:
-        """By ID."""
+        """Return the meters by ID."""
         return self._saved.meters
 
     def count(self, endpoint_id: str, reading: Reading) -> None:
@@ -110,7 +110,7 @@ class Metering:
         self.meters[meter_id] = Meter(reading.project, reading.branch, before.plus(used), reading.at)
 
     def add_sample(self, endpoint_id: str, reading: Reading) -> None:
-        """To be called every ``INTERVAL_S`` while the endpoint runs."""
+        """Record a sample. Call this every ``INTERVAL_S`` while the endpoint runs."""
         before, samples = self._recent.get(endpoint_id) or (None, deque[Sample](maxlen=WINDOW_S // INTERVAL_S))
         if before is None or before.started_at != reading.started_at:
             before = replace(reading, at=reading.started_at, resources=Resources(cpu_s=0), figures={})
@@ -119,7 +119,7 @@ class Metering:
         self._unsaved.append((endpoint_id, samples[-1]))
 
     def samples(self, endpoint_id: str, now: float) -> Samples:
-        """Those of the last ``WINDOW_S``."""
+        """Return the endpoint's samples of the last ``WINDOW_S``."""
         kept = self._recent[endpoint_id][1] if endpoint_id in self._recent else ()
         return Samples(INTERVAL_S, [sample for sample in kept if sample.time > now - WINDOW_S])
 
@@ -129,7 +129,7 @@ class Metering:
             return Samples(SLOT_S, await asyncio.to_thread(self._history.read, endpoint_id, since))
 
     def delete_samples(self, endpoint_id: str) -> None:
-        """Those of a deleted endpoint. Raises OSError."""
+        """Delete the samples of a deleted endpoint. Raises OSError."""
         self._unsaved = [entry for entry in self._unsaved if entry[0] != endpoint_id]
         self._history.delete(endpoint_id)
 

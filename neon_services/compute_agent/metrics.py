@@ -32,7 +32,6 @@ class AgentCollector(Collector):
         self._agent = agent
 
     def collect(self) -> Iterator[Metric]:
-        """All of this moment."""
         room, endpoints = self._agent.room(), self._agent.figures()
         for name, description in _OF_HOST.items():
             yield GaugeMetricFamily(f"compute_agent_{name}", description, room[name])

@@ -25,7 +25,7 @@ _LOOK_EVERY_S = 1.0
 
 
 class Parking:
-    """One for the host."""
+    """The parked cache files of all endpoints of the host."""
 
     def __init__(self, workdir: Path, trash: Trash) -> None:
         self._workdir, self._trash = workdir, trash

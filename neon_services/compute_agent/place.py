@@ -17,7 +17,7 @@ from neon_services.ground.http import ApiError
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """What endpoints need of their host.
+    """The resources of the host that its endpoints share.
 
     ``taken_ports``: the first port of every endpoint, with the others' consent. ``running``: the endpoints that run or start;
     ``most``: so many may. ``left_ports``: those that endpoints have given up. ``tls``: key and certificate, if any.
@@ -41,7 +41,7 @@ class Place:
     reclaim_port: Callable[[], bool] = bool  #: frees that of a suspended endpoint, if there is one
 
     def free_units(self, but: str = "") -> float:
-        """What is not reserved by other endpoints than this one."""
+        """Return the compute units that no endpoint other than ``but`` has reserved."""
         return self.settings.units - sum(units for endpoint_id, units in self.reserved.items() if endpoint_id != but)
 
     def choose_port(self, endpoint_id: str, before: int | None) -> int:

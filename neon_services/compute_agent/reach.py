@@ -11,13 +11,13 @@ _SILENT_MAX_S = 7.0
 
 
 def _safekeepers(wanted: Wanted) -> list[str]:
-    """Those whose quorum it needs."""
+    """Return the safekeepers of which the endpoint needs a quorum. Only a primary has any."""
     spec = wanted.config["spec"]
     return list(map(str, spec.get("safekeeper_connstrings") or ())) if spec.get("mode", "Primary") == "Primary" else []
 
 
 def _pageservers(wanted: Wanted) -> list[str]:
-    """One, if it is given as the control plane gives it."""
+    """Return the pageserver's address as a list of one, or none if the connection string lacks the control plane's form."""
     address = urlsplit(str(wanted.config["spec"].get("pageserver_connstring"))).netloc.rpartition("@")[2]
     return [address] if ":" in address else []
 
@@ -27,11 +27,11 @@ class Reach:
         self.links = LinkWatch()
 
     def watch(self, running: Iterable[Wanted]) -> None:
-        """To be repeated every few seconds."""
+        """Set the nodes to probe to those of the running endpoints. Call this every few seconds."""
         self.links.watch(address for wanted in running for address in (*_safekeepers(wanted), *_pageservers(wanted)))
 
     def problem(self, wanted: Wanted) -> Problem | None:
-        """Of an endpoint that runs or starts."""
+        """Return the problem of a running or starting endpoint whose storage is unreachable, or None."""
         members = _safekeepers(wanted)
         if (lost := self._unreachable(members)) and 2 * len(lost) >= len(members):
             return Problem(Cause.SAFEKEEPERS, f"the compute host cannot reach the safekeepers at {', '.join(lost)}")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """None where unknown."""
+    """An endpoint's CPU time and memory. A field is None if it is unknown."""
 
     cpu_s: float | None = None  #: since the start
     memory_bytes: int | None = None
@@ -29,7 +29,7 @@ def of_cgroup(group: Path) -> Resources:
 
 
 def of_process_tree(root: int) -> Resources:
-    """Of a process and its descendants, including the CPU time of those that have ended. Raises OSError."""
+    """Measure a process and its descendants, including the CPU time of those that have ended. Raises OSError."""
     children: dict[int, list[int]] = {}
     ticks: dict[int, int] = {}
     for pid in (int(path.name) for path in Path("/proc").iterdir() if path.name.isdecimal()):

@@ -14,17 +14,20 @@ _PREFIX = "_left_port_"
 
 
 class RestingPorts:
-    """Each has an empty file, which needs no block of a full disk. After a restart the rest begins again."""
+    """The ports that must not be reused yet.
+
+    Each has an empty file, which needs no block of a full disk. After a restart their waiting time begins again.
+    """
 
     def __init__(self, directory: Path | None = None) -> None:
-        """Without a directory they are in memory only."""
+        """Load the resting ports. Without a directory they are kept in memory only."""
         self._directory = directory
         found = () if directory is None else directory.glob(f"{_PREFIX}*")
         ports = (path.name.removeprefix(_PREFIX) for path in found)
         self._left_at = {int(port): time.monotonic() for port in ports if port.isdecimal()}
 
     def add(self, port: int) -> None:
-        """Before the endpoint's file stops naming the port. Raises OSError."""
+        """Let a port rest. Call this before the endpoint's file stops naming the port. Raises OSError."""
         self._left_at[port] = time.monotonic()
         if self._directory is not None:
             (self._directory / f"{_PREFIX}{port}").touch()

@@ -77,7 +77,7 @@ class SampleHistory:
                 os.close(descriptor)
 
     def read(self, endpoint_id: str, since: float) -> list[Sample]:
-        """One sample for each slot in which the endpoint ran, oldest first. Raises OSError."""
+        """Return one sample for each slot in which the endpoint ran, oldest first. Raises OSError."""
         try:
             content = (self._directory / endpoint_id).read_bytes()
         except FileNotFoundError:
@@ -86,7 +86,7 @@ class SampleHistory:
         return sorted((_summary(slot) for slot in slots if slot["time"] > max(since, 0)), key=lambda sample: sample.time)
 
     def delete(self, endpoint_id: str) -> None:
-        """Raises OSError."""
+        """Delete the endpoint's file of samples. Raises OSError."""
         (self._directory / endpoint_id).unlink(missing_ok=True)
 
     def expire(self, now: float) -> None:

@@ -38,13 +38,16 @@ def _mount(source: str, target: Path | str, flags: int, options: str = "") -> No
 
 
 def drop_capabilities() -> None:
-    """For good. A change of the user does that only for root."""
+    """Drop all capabilities permanently. A change of user does that only for root."""
     _call("capset", (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)())
     _call("prctl", _PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
 def _ignore_linger() -> None:
-    """Who closes a socket with SO_LINGER last waits for as long as that says, and a socket can be sent to the agent."""
+    """Turn setting SO_LINGER into a no-op.
+
+    The last process to close such a socket waits for the linger time, and a socket can be sent to the agent.
+    """
     seccomp = ctypes.CDLL("libseccomp.so.2")  # systemd needs it, so it is there
     seccomp.seccomp_init.restype = ctypes.c_void_p
     rules = ctypes.c_void_p(seccomp.seccomp_init(_SCMP_ACT_ALLOW))

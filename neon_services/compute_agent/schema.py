@@ -14,7 +14,7 @@ _SUPERUSER = "cloud_admin"
 
 
 async def dump_schema(pg_dump: list[str], socket_directory: Path, port: int, database: str, pg_major: int = 0) -> str:
-    """Everything but the data. Raises ApiError with pg_dump's own words."""
+    """Return a dump of everything but the data. Raises ApiError with pg_dump's own message."""
     command = [*pg_dump, "--schema-only", "--host", str(socket_directory), "--port", str(port), "--username", _SUPERUSER]
     connection = f"dbname='{_quoted(database)}' options='{_quoted(session_options(pg_major))}'"
     running = await asyncio.create_subprocess_exec(

@@ -29,11 +29,14 @@ class Machine:
 
     @property
     def units(self) -> float:
-        """How many it can guarantee, in quarters. The kernel reports a little less memory than is installed."""
+        """Return how many compute units the machine can guarantee, rounded to quarters.
+
+        The kernel reports a little less memory than is installed.
+        """
         return min(self.cpus, round(4 * self.memory_bytes / UNIT_MEMORY_BYTES) / 4)
 
     def start_settings(self, reserved_units: float, max_units: float) -> dict[str, str]:
-        """Those that change only with a restart."""
+        """Return the size-dependent settings that change only with a restart."""
         connections = int(self._memory_units(max_units) * CONNECTIONS_PER_UNIT)
         settings = {
             "shared_buffers": f"{_within(SHARED_BUFFERS_MB, int(self._memory_units(reserved_units) * _UNIT_MB / 4))}MB",
@@ -44,7 +47,10 @@ class Machine:
         return {name: str(value) for name, value in settings.items()}
 
     def live_settings(self, max_units: float) -> dict[str, str]:
-        """Those that follow a reload. Up to four units, the workers are stock Postgres's."""
+        """Return the size-dependent settings that a reload applies.
+
+        Up to four units, the numbers of workers are stock Postgres's.
+        """
         per_query = _within((2, 8), self._cpus(max_units) // 2)
         settings = {
             "effective_cache_size": f"{int(self._memory_units(max_units) * _UNIT_MB * 3 / 4)}MB",

@@ -38,7 +38,7 @@ _KILL_TIMEOUT_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """One compute_ctl to be started."""
+    """The request to start one compute_ctl."""
 
     directory: str  #: named as the endpoint
     postgres: str
@@ -101,7 +101,10 @@ class Template:
             return int(answer)
 
     async def _answer(self, channel: socket.socket) -> bytes:
-        """Raises NeonError when the process hangs, which would block every start on this host; OSError."""
+        """Wait for the template process's answer.
+
+        Raises NeonError if the process hangs, which would block every start on this host, and OSError.
+        """
         assert self._process is not None
         pid, stillness = self._process.pid, hangs.Stillness()
         answer = asyncio.create_task(asyncio.get_running_loop().sock_recv(channel, _MESSAGE_BYTES))
@@ -127,7 +130,10 @@ class Template:
 
 
 def _keep_log(start: Start, output: int) -> int:
-    """In a child of its own, which ends with the compute's output, and so survives the agent if the compute does."""
+    """Store the compute's log, in a child process of its own.
+
+    The child ends with the compute's output, so it survives the agent if the compute does.
+    """
     os.setsid()
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a compute that gets it too still logs its shutdown
     os.dup2(output, 0)
@@ -145,7 +151,7 @@ def _keep_log(start: Start, output: int) -> int:
 
 
 def _run(start: Start, parent: int, log: int, main: Callable[[], int]) -> None:
-    """In the child."""
+    """Set up the forked child, and run compute_ctl in it."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.setsid()
     for descriptor, standard in ((os.open(os.devnull, os.O_RDONLY), 0), (log, 1), (log, 2)):

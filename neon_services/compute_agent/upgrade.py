@@ -14,7 +14,7 @@ _OUTCOME_BYTES = 1 << 20
 
 
 class Upgrade(Endpoint):
-    """It serves no client, and leaves nothing behind."""
+    """An endpoint that runs one job, serves no client, and leaves nothing behind."""
 
     _job: Compute | None = None
 
@@ -23,7 +23,7 @@ class Upgrade(Endpoint):
         await self._run("upgrade", wanted, TIMEOUT_S, "--upgrade-pgbin", str(self._postgres(pg_version)))
 
     async def copy(self, wanted: Wanted) -> str | None:
-        """The same for the timeline of a schema-only or masked branch; ``Outcome.columns``."""
+        """Fill the timeline of a schema-only or masked branch, and return ``Outcome.columns``."""
         return (await self._run("copy", wanted, branch_copy.TIMEOUT_S)).columns
 
     async def _run(self, what: str, wanted: Wanted, timeout_s: float, *options: str) -> Outcome:
@@ -66,7 +66,7 @@ class Upgrade(Endpoint):
             self._job.ask_to_stop()
 
     async def delete(self) -> None:
-        """Without waiting for the job's end."""
+        """Interrupt the job and delete it, without waiting for it to finish."""
         self._interrupt()
         await super().delete()
 

@@ -46,13 +46,13 @@ class Wanted:
 
     @property
     def past_of(self) -> str | None:
-        """For a compute at a fixed LSN, its tenant."""
+        """Return the tenant of a compute at a fixed LSN, or None for any other compute."""
         spec = self.config["spec"]
         return str(spec.get("tenant_id")) if isinstance(spec.get("mode"), dict) else None
 
     @property
     def is_copy(self) -> bool:
-        """Whether it is the job that fills a schema-only or masked branch."""
+        """Return whether this is the job that fills a schema-only or masked branch."""
         return bool(self.config["spec"].get("copy"))
 
     @property
@@ -61,12 +61,12 @@ class Wanted:
 
     @property
     def is_follower(self) -> bool:
-        """Whether it is the job that follows an outside Postgres."""
+        """Return whether this is the job that follows an outside Postgres."""
         return self.config["spec"].get("follow") is True
 
     @property
     def timeline(self) -> str:
-        """What its cache files belong to."""
+        """Return the tenant, timeline and mode to which the compute's cache files belong."""
         mode = "Primary" if self.is_standby else self.config["spec"].get("mode")
         return "/".join(map(str, (self.config["spec"].get("tenant_id"), self.config["spec"].get("timeline_id"), mode)))
 
@@ -77,7 +77,7 @@ class Wanted:
 
     @property
     def may_run_jobs(self) -> bool:
-        """Whether it is a primary that loads a scheduler, and so has work to do without any client."""
+        """Return whether this is a primary that loads a scheduler, and so has work to do without any client."""
         spec = self.config["spec"]
         settings = {one.get("name"): one.get("value") for one in (spec.get("cluster") or {}).get("settings") or ()}
         libraries = str(settings.get("shared_preload_libraries")).split(",")
@@ -85,11 +85,11 @@ class Wanted:
         return is_primary and not _SCHEDULERS.isdisjoint(map(str.strip, libraries))
 
     def promotes(self, running: "Wanted") -> bool:
-        """Whether this is the primary that the other one has kept its cache for."""
+        """Return whether this is the primary for which the running standby has kept its cache."""
         return running.is_standby and not self.is_standby and self.timeline == running.timeline
 
     def reverts_failover(self, running: "Wanted") -> bool:
-        """Whether this is a late request from before primary and standby changed places."""
+        """Return whether this is a late request from before primary and standby changed places."""
         return self.is_standby != running.is_standby and self._number("moves") < running._number("moves")
 
     def follows_move(self, other: "Wanted") -> bool:
@@ -98,7 +98,7 @@ class Wanted:
 
     @property
     def idle_timeout_s(self) -> int | None:
-        """How long the endpoint may be unused; None: for ever."""
+        """Return how long the endpoint may be idle, or None for no limit."""
         return None if self.suspend_timeout_s == NEVER else self.suspend_timeout_s or DEFAULT_SUSPEND_TIMEOUT_S
 
     def needs_restart(self, running: "Wanted") -> bool:
@@ -114,7 +114,7 @@ class Wanted:
 
     @property
     def configuration_version(self) -> int:
-        """It only grows."""
+        """Return the version of the configuration, which only grows."""
         return self._number("configuration_version")
 
     def _number(self, name: str) -> int:
@@ -122,7 +122,7 @@ class Wanted:
 
     @property
     def change_ids(self) -> set[str]:
-        """Of the catalog changes that are due."""
+        """Return the IDs of the due catalog changes."""
         return {str(change["id"]) for change in self.config["spec"].get("catalog_changes") or ()}
 
 
@@ -135,7 +135,7 @@ class _Cluster(Struct):
 
 
 class _Spec(Struct):
-    """Only what the agent reads. compute_ctl validates the rest."""
+    """The fields of a specification that the agent reads. compute_ctl validates the rest."""
 
     cluster: _Cluster | None = None
     catalog_changes: list[_Change] = []
@@ -174,7 +174,7 @@ def parse_wanted(body: dict[str, Any]) -> Wanted:
 
 @dataclass(frozen=True, slots=True)
 class HostSettings:
-    """What is the same for all endpoints of this host."""
+    """The settings that all endpoints of this host share."""
 
     advertise_host: str
     pg_distrib_dir: Path
@@ -188,7 +188,10 @@ class HostSettings:
 
 @dataclass(frozen=True, slots=True)
 class EndpointFile:
-    """What the file of an endpoint says. ``first_port`` is Postgres's; those of compute_ctl and the pooler follow it."""
+    """The content of an endpoint's file.
+
+    ``first_port`` is Postgres's port, and those of compute_ctl and the pooler follow it.
+    """
 
     wanted: Wanted
     first_port: int
@@ -242,7 +245,7 @@ class EndpointFile:
 
 
 def port_candidates(endpoint_id: str, first: int, before: int | None, taken: set[int]) -> Iterator[int]:
-    """Where an endpoint may listen, but not where others do: where it did before, then from a place of its own on.
+    """Yield the free ports for an endpoint: its previous port first, then the others from an offset of its own.
 
     Proxies remember addresses for a while, and must not find another endpoint there soon after one has gone.
     """
@@ -254,5 +257,5 @@ def port_candidates(endpoint_id: str, first: int, before: int | None, taken: set
 
 
 def seconds_until_idle(now: float, last_used: float, timeout_s: int | None) -> float | None:
-    """How long an endpoint may still run when nobody uses it; None: for ever; 0: it is to be suspended."""
+    """Return how long an unused endpoint may still run: None for no limit, and 0 if it is due for suspension."""
     return None if timeout_s is None else max(last_used + timeout_s - now, 0.0)

@@ -44,6 +44,6 @@ _SETTINGS_FROM_17 = {"transaction_timeout": "0", "event_triggers": "off"}
 
 
 def session_options(pg_major: int) -> str:
-    """For libpq's ``options``. With an unknown major, those that every major takes."""
+    """Return the value of libpq's ``options``. For an unknown major it has only the settings that every major accepts."""
     newer = pg_major in MAJORS and MAJORS[pg_major].has_transaction_timeout
     return " ".join(f"-c {name}={value}" for name, value in (_SETTINGS | (_SETTINGS_FROM_17 if newer else {})).items())

@@ -13,12 +13,12 @@ from typing import NoReturn
 
 
 def close_descriptors() -> None:
-    """In the child: close all but the three standard ones."""
+    """Close all descriptors of a forked child but the three standard ones."""
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
 
 
 def become(name: str, main: Callable[[], int], arguments: Sequence[str], environment: Mapping[str, str]) -> NoReturn:
-    """In the child: be this program until it ends."""
+    """Run a program's ``main`` in a forked child, and exit when it ends."""
     code = 1
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # as in every Python program, but Popen lets its children die of it
     try:

@@ -12,14 +12,14 @@ REPORT_AFTER, KILL_AFTER = 4, 6
 
 
 class Stillness:
-    """For a process that has a reason to wake up in every period."""
+    """Counts the periods in which a process has not run, although it has a reason to wake up in each."""
 
     def __init__(self) -> None:
         self._before: tuple[int, list[str]] | None = None
         self._periods = 0
 
     def look(self, pid: int, *, is_excused: bool = False) -> int:
-        """To be called once a period. For how many the process has stood still."""
+        """Return for how many periods the process has stood still. Call this once in each period."""
         switches = _context_switches(pid)
         is_still = not is_excused and self._before == (pid, switches)
         self._before = None if switches is None else (pid, switches)
@@ -36,6 +36,6 @@ def read_proc(pid: int, name: str) -> str:
 
 
 def _context_switches(pid: int) -> list[str] | None:
-    """None while it is ready to run, or has ended."""
+    """Return the process's counts of context switches, or None if it is runnable or has ended."""
     status = read_proc(pid, "status")
     return None if re.search(r"(?m)^State:\s+[RZ]", status) else re.findall(r"ctxt_switches:\s+(\d+)", status) or None

@@ -20,7 +20,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def check_file(descriptor: int, path: str) -> None:
-    """Raises OSError when what was just read from a relation file may be stale. Starts no I/O."""
+    """Raise OSError if the data just read from a relation file may be stale. This starts no I/O."""
     behind, length = ctypes.c_int64(_BEHIND_A_SEGMENT), ctypes.c_int64(1)
     if _libc.sync_file_range(descriptor, behind, length, _SYNC_FILE_RANGE_WAIT_BEFORE):
         code = ctypes.get_errno()

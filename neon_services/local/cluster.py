@@ -30,7 +30,7 @@ class Cluster:
         safekeeper_options: Sequence[str] = (),
         tokens: Tokens | None = None,
     ) -> None:
-        """Without ``tokens`` no service asks for one."""
+        """Set up the storage's processes. Without ``tokens`` no service requires authentication."""
         keys = [] if tokens is None else ["--auth-public-key-path", str(tokens.keys)]
         if tokens is not None:
             safekeeper_options = [*safekeeper_options, *services.safekeeper_tokens(tokens)]
@@ -58,7 +58,7 @@ class Cluster:
         self.pageserver = services.pageserver(base)
 
     def token(self, scope: Scope, tenant: TenantId | None = None, **claims: str) -> str | None:
-        """What a service wants to see, if it asks."""
+        """Return a token of this scope, or None if the services require no authentication."""
         return None if self.tokens is None else self.tokens.token(scope, tenant, **claims)
 
     def ask_pageserver(self, method: str, path: str, body: Any = None) -> Any:
@@ -69,7 +69,7 @@ class Cluster:
 
     @property
     def services(self) -> list[Process]:
-        """All processes but computes, in the order of their start."""
+        """Return all processes but computes, in the order of their start."""
         return [self.broker, *(safekeeper.process for safekeeper in self.safekeepers), self.pageserver]
 
     def write_pageserver_config(self) -> None:

@@ -25,7 +25,10 @@ _LOCAL_KEY, _CONSOLE_KEY = "local", "neon-local link"
 
 
 def for_drivers(uri: str) -> str:
-    """The same database without DNS and TLS: drivers agree on no way to resolve a private name or to trust a private CA."""
+    """Return a URI for the same database without DNS and TLS.
+
+    Drivers agree on no way to resolve a private name or to trust a private CA.
+    """
     parts = urlsplit(uri)
     login, _, host = parts.netloc.rpartition("@")
     options = f"sslmode=disable&options=endpoint%3D{host.partition('.')[0]}"
@@ -33,7 +36,7 @@ def for_drivers(uri: str) -> str:
 
 
 class ControlPlane:
-    """What makes endpoints of the storage that others have started."""
+    """The control plane, compute agent and proxy, on top of storage services that are started elsewhere."""
 
     def __init__(
         self,
@@ -95,7 +98,7 @@ class ControlPlane:
             write_private(path, f"{self.key}\n")
 
     def wait_for(self, process: Process) -> None:
-        """Raises ServiceFailed."""
+        """Wait until the process is ready. Raises ServiceFailed."""
         services.wait_ready(process, self._urls[process])
 
     def _is_key_known(self) -> bool:
@@ -151,7 +154,7 @@ class ControlPlane:
         return str(made["key"])
 
     def projects(self) -> list[dict[str, Any]]:
-        """All projects, newest first."""
+        """List the projects, newest first."""
         found: list[dict[str, Any]] = self.call("GET", "/projects?limit=400")["projects"]
         return found
 
@@ -202,7 +205,7 @@ class ControlPlane:
         return True
 
     def exports(self) -> str:
-        """What Neon's tools need to know. Names of the zone lead to this machine without a name server."""
+        """Return the shell's export command for Neon's tools. With it, the zone's names reach this machine without DNS."""
         port = "" if self.proxy_port == 5432 else f" PGPORT={self.proxy_port}"
         key = f"NEON_API_KEY=$(cat {shlex.quote(str(self.base / 'api-key'))})"
         return f"export NEON_API_HOST={self.url}/api/v2 {key} PGHOSTADDR={services.HOST}{port}"

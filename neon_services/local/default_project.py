@@ -48,7 +48,7 @@ class DefaultProject:
     """Create it before the services start, because it refuses a directory that does not fit."""
 
     def __init__(self, control: ControlPlane, wanted: PostgresEnv | None) -> None:
-        """Without ``wanted``, the directory must have a record. Raises ConfigError."""
+        """Load the project's record, which must exist unless ``wanted`` is given. Raises ConfigError."""
         self._control, self._wanted, self._path = control, wanted, control.base / RECORD
         try:
             self.record = msgspec.json.decode(self._path.read_bytes(), type=Record) if self._path.exists() else Record()
@@ -91,7 +91,7 @@ class DefaultProject:
             raise ConfigError(json.loads(error.msg.partition(": ")[2])["message"]) from None
 
     def _share_passwords(self) -> None:
-        """Once for a directory of an earlier release, in which all branches had the same passwords without a setting."""
+        """Turn on shared passwords once for a directory of an earlier release, whose branches shared them without a setting."""
         if not self.record.knows_shared_passwords:
             self._call("PATCH", "", {"project": _ONE_PASSWORD})
             self.record.knows_shared_passwords = True
@@ -170,7 +170,10 @@ def _check_locale(locale: Locale) -> None:
 
 
 def _set_locale(wanted: PostgresEnv, environment: dict[str, str]) -> None:
-    """No index depends on it yet: the databases are new, and the catalogs sort by the collation C."""
+    """Give the databases the requested locale.
+
+    No index depends on it yet: the databases are new, and the catalogs sort by the collation C.
+    """
     if set(wanted.locale) == {DEFAULT_LOCALE}:
         return
     _run_sql(_SET_LOCALE, environment, **wanted.locale._asdict())
@@ -193,7 +196,10 @@ def _run_sql(script: str, environment: dict[str, str], **variables: str) -> str:
 
 
 def _script_environment(wanted: PostgresEnv, port: int) -> dict[str, str]:
-    """In it, psql reaches the compute directly, because the proxy does not run yet."""
+    """Return the environment of init scripts.
+
+    Their psql reaches the compute directly, because the proxy does not run yet.
+    """
     inherited = {name: value for name, value in os.environ.items() if name not in ("PGHOSTADDR", "PGSERVICE", "PGSSLMODE")}
     of_image = {"POSTGRES_USER": wanted.user, "POSTGRES_PASSWORD": wanted.password, "POSTGRES_DB": wanted.database}
     login = {"PGUSER": wanted.user, "PGPASSWORD": wanted.password, "PGDATABASE": wanted.database}

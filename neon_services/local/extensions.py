@@ -27,7 +27,7 @@ def enable(data: Path, names: Sequence[str], majors: Sequence[int]) -> list[str]
 
 
 def install(packages: Sequence[str]) -> None:
-    """Raises ConfigError."""
+    """Install the missing packages with apt. Raises ConfigError."""
     if not (missing := [package for package in packages if not _is_installed(package)]):
         return
     if os.geteuid():

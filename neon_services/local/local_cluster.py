@@ -73,7 +73,10 @@ class LocalCluster(Cluster):
         self.uri = self._console_key = ""
 
     def _listen_on(self, host: str) -> None:
-        """Only the proxy does, and it asks every client for a password or a key. Of a repeated option, the last counts."""
+        """Make the proxy, and no other service, listen on this address.
+
+        The proxy asks every client for a password or a key. Of a repeated option, the last counts.
+        """
         if self._default is None:
             raise ConfigError("--listen needs a password: set POSTGRES_PASSWORD, and start a new directory with --postgres-env")
         options = {"--proxy": "proxy", "--wss": "proxy https", "--local-web": "console"}
@@ -84,7 +87,7 @@ class LocalCluster(Cluster):
         self._host = "localhost" if host in ("0.0.0.0", "::") else host
 
     def enable_sign_in(self, config: Path) -> None:
-        """Raises ConfigError."""
+        """Configure the control plane for sign-in through an OIDC provider. Raises ConfigError."""
         settings = read_oidc_settings(config, f"http://{services.HOST}:{self.state.ports['console']}")
         write_private(self.base / _OIDC_COPY, msgspec.json.encode(settings).decode())
         self.control.process.argv += [f"--oidc-config={self.base / _OIDC_COPY}"]
@@ -193,7 +196,7 @@ class LocalCluster(Cluster):
             raise NeonError("; ".join(killed))
 
     def describe(self) -> str:
-        """How to connect, and where to look."""
+        """Return the text that tells the user how to connect and where to look."""
         if self._default is not None:
             return self._describe_default_project()
         web = f"{services.HOST}:{self.state.ports['proxy https']}"

@@ -46,7 +46,10 @@ class Locale(NamedTuple):
 
 @dataclass(frozen=True)
 class PostgresEnv:
-    """What the user has asked for. The login and the scripts count only at a directory's first start."""
+    """The user's configuration of the default project.
+
+    The login and the scripts count only at a directory's first start.
+    """
 
     user: str
     database: str

@@ -28,7 +28,10 @@ IN_CLONE = (REPOSITORY / "lab.mk").exists()
 
 
 def _own_directory(variable: str, in_home: str, of_root: str) -> Path:
-    """By the XDG rules; but root's services run as another user, who cannot enter root's home."""
+    """Return neon-local's directory by the XDG rules.
+
+    Root gets another default, because its services run as another user, who cannot enter root's home.
+    """
     return Path(os.environ.get(variable) or (of_root if os.geteuid() == 0 else in_home)).expanduser() / "neon-local"
 
 
@@ -150,7 +153,7 @@ def write_private(path: Path, text: str) -> None:
 
 
 def descendants(pid: int) -> list[int]:
-    """All living descendants of a process."""
+    """Return the pids of all live descendants of a process."""
     found: list[int] = []
     for task in Path(f"/proc/{pid}/task").glob("*/children"):
         with contextlib.suppress(OSError):

@@ -46,14 +46,14 @@ _ATTEMPTS = 5
 
 @dataclass(frozen=True)
 class Pageserver:
-    """Where one answers, and what it wants to see."""
+    """A pageserver's addresses, and the token that it requires."""
 
     pg: tuple[str, int]
     http: tuple[str, int]
     token: str | None
 
     def ask(self, method: str, path: str, body: Any = None) -> Any:
-        """One request of the management API."""
+        """Send a request to the management API, and return its answer."""
         return http(method, f"http://{self.http[0]}:{self.http[1]}/v1/{path}", body, _PREPARE_TIMEOUT_S, token=self.token)
 
     def problems(self, cause: Cause) -> list[str]:
@@ -125,7 +125,7 @@ async def digests(server: Pageserver, tenant: str, timeline: str, lsn: str, prev
 
 
 def free_port() -> int:
-    """One that nobody listens on."""
+    """Return a port on which nothing listens."""
     with socket.socket() as found:
         found.bind((HOST, 0))
         return int(found.getsockname()[1])
@@ -169,13 +169,13 @@ async def drill(living: Pageserver, settings: dict[str, Any], directory: Path) -
 
 
 def attached(living: Pageserver) -> list[tuple[str, int]]:
-    """Its tenants, each with its generation."""
+    """Return the pageserver's attached tenants, each with its generation."""
     locations = living.ask("GET", "location_config")["tenant_shards"]
     return [(shard, conf["generation"]) for shard, conf in locations if conf["mode"] == "AttachedSingle"]
 
 
 def _has_uploaded_ancestors(timelines: dict[str, Any], timeline: str) -> bool:
-    """False for a new branch that inherits data which only the safekeepers and the running pageserver have so far."""
+    """Return False for a new branch that inherits data which only the safekeepers and the running pageserver have so far."""
     info = timelines[timeline]
     while ancestor := timelines.get(info["ancestor_timeline_id"]):
         if parse_lsn(ancestor["remote_consistent_lsn"]) < parse_lsn(info["ancestor_lsn"]):
@@ -185,7 +185,10 @@ def _has_uploaded_ancestors(timelines: dict[str, Any], timeline: str) -> bool:
 
 
 async def compare(living: Pageserver, settings: dict[str, Any], directory: Path, tenant: str, generation: int) -> str:
-    """One branch of a tenant; a summary. Raises NeonError when it is not the same."""
+    """Compare a random branch of a tenant with its restore from the bucket, and return a summary.
+
+    Raises NeonError if they differ.
+    """
     while True:
         timelines = living.timelines(tenant)
         if lost := living.problems(Cause.LOST_OBJECTS):  # such timelines are not listed, so no drill would choose them

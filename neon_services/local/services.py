@@ -54,7 +54,7 @@ _default_opener = functools.cache(_opener)
 def http(
     method: str, url: str, body: Any = None, timeout: float = 60.0, *, token: str | None = None, ca_file: Path | None = None
 ) -> Any:
-    """One JSON request; its JSON answer. Raises urllib.error.HTTPError with the body in its message."""
+    """Send a JSON request and return its JSON answer. Raises urllib.error.HTTPError with the body in its message."""
     data = None if body is None else json.dumps(body).encode()
     headers = {"Content-Type": "application/json"} | ({} if token is None else {"Authorization": f"Bearer {token}"})
     request = urllib.request.Request(url, data=data, method=method, headers=headers)
@@ -92,7 +92,7 @@ def storage_broker(base: Path, port: int, *options: str) -> Process:
 
 @dataclass
 class Safekeeper:
-    """One safekeeper, and the token that it wants to see, if any."""
+    """One safekeeper process, and the token that it requires, if any."""
 
     id: int
     pg_port: int
@@ -186,7 +186,10 @@ def bucket_option(base: Path, name: str = "remote") -> str:
 
 
 def make_root_key(base: Path) -> None:
-    """Have a new directory's bucket encrypted. Raises ConfigError for one that has plain data."""
+    """Create the root key that encrypts a new directory's bucket.
+
+    Raises ConfigError if the directory has unencrypted data.
+    """
     if not (base / ROOT_KEY).exists():
         if (base / "remote").exists():
             raise ConfigError(f"--encrypt: {base} has a bucket already, and no {ROOT_KEY}: choose a new directory with --data")

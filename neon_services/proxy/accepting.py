@@ -30,7 +30,7 @@ _IP_MINTTL = 21
 
 
 async def clients(listener: socket.socket) -> AsyncIterator[tuple[socket.socket, str]]:
-    """Each client with its address, until cancelled."""
+    """Yield each accepted client with its address, until cancelled."""
     while listener.fileno() >= 0:
         try:
             await until_ready(listener)
@@ -50,7 +50,10 @@ async def clients(listener: socket.socket) -> AsyncIterator[tuple[socket.socket,
 
 
 def _accept_any_ttl(client: socket.socket) -> None:
-    """Its handshake may have overlapped ``ignore_new_clients``. Emulators such as qemu-user lack the option altogether."""
+    """Clear the socket's minimum TTL, because its handshake may have overlapped ``ignore_new_clients``.
+
+    Emulators such as qemu-user lack the option altogether.
+    """
     try:
         client.setsockopt(socket.IPPROTO_IP, _IP_MINTTL, 0)
     except OSError as error:
@@ -73,7 +76,7 @@ def ignore_new_clients(listener: socket.socket) -> None:
 
 
 async def accept_clients(listener: socket.socket, balancers: Networks, serve: Serve) -> None:
-    """Until cancelled, give each client with its address to ``serve``, which then owns the socket."""
+    """Pass each client with its address to ``serve``, which then owns the socket, until cancelled."""
     reading: set[asyncio.Task[None]] = set()
     async with asyncio.TaskGroup() as tasks:
         async for client, address in clients(listener):

@@ -39,7 +39,7 @@ class _Server(NamedTuple):
 
 
 class Cancelling:
-    """Who has a session where, and the way there for cancel requests."""
+    """Tracks which client addresses have sessions at which computes, and routes cancel requests there."""
 
     def __init__(self, check_address: Callable[[str, str], Awaitable[None]] | None = None) -> None:
         """``check_address`` raises Refusal unless an endpoint admits an address. Without it, only a session admits one."""
@@ -88,12 +88,12 @@ class Cancelling:
         await asyncio.gather(self.deliver_here(address, packet), *peers)
 
     async def deliver_here(self, address: str, packet: bytes) -> None:
-        """To the computes of this proxy's sessions."""
+        """Deliver a cancel request to the computes of this proxy's sessions, including those of its earlier processes."""
         earlier = [self.to_predecessors(address, packet)] if self.to_predecessors else []
         await asyncio.gather(self.deliver(address, packet), *earlier)
 
     async def deliver(self, address: str, packet: bytes) -> None:
-        """To the computes of this process's sessions."""
+        """Deliver a cancel request to the computes of this process's sessions."""
         await self.wait_for_backend(packet)
         if self.has_session(address):
             CANCELLATIONS.labels("found").inc()

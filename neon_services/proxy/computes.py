@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class LimitSettings:
-    """What one endpoint, and one client address, may do."""
+    """The rate and connection limits of one endpoint and of one client address."""
 
     endpoint_rates: tuple[Rate, ...]
     client_rates: tuple[Rate, ...]
@@ -73,7 +73,7 @@ class Computes:
 
     @property
     def connections(self) -> int:
-        """Of clients, on all ports."""
+        """Return the number of client connections on all ports."""
         return self._clients.taken
 
     def admit_client(self, address: str) -> Callable[[], None]:
@@ -115,7 +115,7 @@ class Computes:
         return Target(endpoint, options.for_control_plane)
 
     async def check_address(self, endpoint: str, address: str) -> None:
-        """Whether this client may use the endpoint. Raises Refusal or Unanswered."""
+        """Raise Refusal unless this client address may use the endpoint. Also raises Unanswered."""
         await self._control_plane.check_address(endpoint, address)
 
     async def reach(
@@ -152,11 +152,11 @@ class Computes:
         return leave
 
     async def reach_again(self, target: Target, address: str, connect: Callable[[Compute], Awaitable[T]]) -> T:
-        """The same for a client that has its place already. Raises Refusal."""
+        """Wake the endpoint and connect, for a client that already counts against the session limit. Raises Refusal."""
         return await self._reach(target, address, connect)
 
     async def verifier(self, compute: Compute, role: str) -> Verifier | None:
-        """For a client of a pooler; None for a role with an MD5 password. Raises Refusal, OSError.
+        """Return the SCRAM verifier for a pooled client, or None for a role with an MD5 password. Raises Refusal, OSError.
 
         The question also makes the pooler notice changed roles before this client logs in.
         """

@@ -52,7 +52,7 @@ class NotNow(NeonError):
 
 @dataclass(frozen=True, slots=True)
 class Compute:
-    """Where an endpoint accepts connections."""
+    """The address at which an endpoint accepts connections."""
 
     host: str
     port: int
@@ -64,7 +64,7 @@ class Compute:
 
     @property
     def direct(self) -> "Compute":
-        """The same without its pooler."""
+        """Return the address of the same compute without its pooler."""
         return self if self.direct_port is None else replace(self, port=self.direct_port, direct_port=None)
 
 
@@ -78,7 +78,7 @@ class _News(msgspec.Struct):
 
 
 class _Fate(msgspec.Struct):
-    """Of idle sessions. Without ``ended`` or ``host``, their endpoint is suspended."""
+    """The control plane's answer about idle sessions. Without ``ended`` or ``host``, their endpoint is suspended."""
 
     ended: str = ""
     reason: str = ""
@@ -108,12 +108,12 @@ class Upstreams:
         return list(self._urls)
 
     def demote(self, url: str) -> None:
-        """It is asked last from now on."""
+        """Ask this control plane last from now on."""
         self._urls.remove(url)
         self._urls.append(url)
 
     def failed(self, url: str, error: BaseException) -> None:
-        """It did not answer: it is asked last from now on."""
+        """Log that a control plane did not answer, and ask it last from now on."""
         log.warning("control plane %s does not answer: %s", url, str(error) or type(error).__name__)
         self.demote(url)
 
@@ -143,7 +143,7 @@ class ControlPlane:
         self.floating_news: Callable[[], dict[str, str]] | None = None
 
     async def check_address(self, endpoint: str, address: str) -> None:
-        """Whether this client may connect to the endpoint. Raises Refusal or Unanswered."""
+        """Raise Refusal unless this client address may connect to the endpoint. Also raises Unanswered."""
 
         async def admits(patterns: tuple[str, ...]) -> bool:
             return is_allowed(address, patterns)  # a client that was added since waits for the new list
@@ -152,7 +152,7 @@ class ControlPlane:
             raise refusals.address_not_allowed(address)
 
     async def wake(self, target: Target) -> Compute:
-        """Where the endpoint runs; it is started if it does not. Raises Refusal, NotNow or Unanswered."""
+        """Start the endpoint unless it runs, and return its address. Raises Refusal, NotNow or Unanswered."""
         # A cold start is slow, too, and must be waited for: Postgres listens before it is ready. The question for the
         # allowed addresses starts nothing, so it is slow only when the control plane or its bucket is.
         compute = await self._computes.get(target, lambda _: self._allowed.is_slow(target.endpoint))
@@ -162,7 +162,7 @@ class ControlPlane:
         return compute
 
     async def verifier(self, endpoint: str, role: str) -> str:
-        """What a running endpoint has of a role's password. Raises Refusal, NotNow or Unanswered.
+        """Return a role's password verifier from a running endpoint. Raises Refusal, NotNow or Unanswered.
 
         An old one lets no wrong client in, because the pooler checks each login again.
         """
@@ -181,7 +181,7 @@ class ControlPlane:
         return str(answer.get("endpoint_id"))
 
     async def fates(self, origins: Sequence[tuple[str, str]], reached: Set[str]) -> list[Compute | refusals.Refusal | None]:
-        """For sessions of each endpoint and timeline: where they can resume now, why they never can, or None.
+        """Return for each endpoint and timeline where its sessions can resume now, why they never can, or None.
 
         Clients have just logged in at the ``reached`` endpoints. This wakes nothing. Raises Refusal, NotNow or Unanswered.
         """
@@ -193,7 +193,7 @@ class ControlPlane:
             raise NotNow(f"the control plane's answer is invalid: {error}") from error
 
     async def follow(self, url: str, hear: Callable[[str, Mapping[str, int]], None]) -> None:
-        """Until cancelled, pass on which endpoints one control plane knows to have moved.
+        """Pass on which endpoints one control plane knows to have moved, until cancelled.
 
         When it falls silent it may be lost with such an endpoint, so its open questions go to one that answers. So do those
         of one that is cut off from the safekeepers or the bucket.
@@ -241,7 +241,7 @@ class ControlPlane:
         return {f"http://{peer}" for news in current or self._news.values() for peer in news.peers}
 
     async def wait_for_news(self) -> None:
-        """Until a control plane has answered for the first time, or has had the time for it."""
+        """Wait until a control plane has answered for the first time, or has had the time to."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._has_news.wait(), 2 * _NEWS_TIMEOUT_S)
 
@@ -262,7 +262,7 @@ class ControlPlane:
         return any(not self._misses[url] and not self._cut_off[url] for url in self._news)
 
     def why_not_ready(self) -> str:
-        """Why clients had better use another proxy; empty if they need not."""
+        """Return why clients should use another proxy, or "" if this one is ready."""
         heard = {url: news for url, news in self._news.items() if self._misses[url] < _MISSES_OF_READY}
         if not heard:
             return "no control plane answers"
@@ -279,7 +279,7 @@ class ControlPlane:
                 deadline.reschedule(0)
 
     def unreachable(self, target: Target, compute: Compute) -> None:
-        """Nobody is there: ask again."""
+        """Evict the cached address of a compute that does not answer, so that the control plane is asked again."""
         self._computes.forget(target, compute)
 
     async def stop(self) -> None:
@@ -340,7 +340,7 @@ class ControlPlane:
         return tuple(str(pattern) for pattern in patterns)
 
     async def _ask(self, request: str, query: dict[str, str], body: object = None) -> dict[str, Any]:
-        """One question, to the first who answers. Raises Refusal, NotNow or Unanswered."""
+        """Send a request to the control planes in turn, and return the first answer. Raises Refusal, NotNow or Unanswered."""
         headers = self._headers()
         timeout = aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
         send = self._session.get if body is None else partial(self._session.post, json=body)

@@ -73,11 +73,11 @@ class Election:
         return len(self._fresh_reports()) == len(self._peers)
 
     def is_in_touch(self) -> bool:
-        """Whether this host has reached most control planes just now."""
+        """Return whether this host has just reached a majority of the control planes."""
         return time.monotonic() < self._control_plane.reached_most_at() + _FRESH_S
 
     async def run(self, session: aiohttp.ClientSession, grant: Callable[[float], None]) -> None:
-        """Until cancelled, tell ``grant`` until which monotonic time this host may have the address."""
+        """Keep telling ``grant`` the monotonic time until which this host may hold the address, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             for url, peer in self._peers.items():
                 tasks.create_task(self._follow(session, url, peer))

@@ -30,7 +30,10 @@ def _line(*ends: tuple[str, int]) -> bytes:
 
 
 def established(ports: set[int]) -> bytes:
-    """From the kernel, because sessions pass their sockets on. Only IPv4 matters, which an IPv6 socket has in its last word."""
+    """List the established connections on these ports from the kernel, because sessions pass their sockets on.
+
+    Only IPv4 matters, whose address an IPv6 socket has in its last word.
+    """
 
     def end(text: str) -> tuple[str, int]:
         return socket.inet_ntoa(struct.pack("=I", int(text[-13:-5], 16))), int(text[-4:], 16)

@@ -48,7 +48,7 @@ class FloatingAddress:
         application.router.add_get(ROUTE, report)
 
     async def run(self, session: aiohttp.ClientSession, port: int) -> None:
-        """Until cancelled. Clients use ``port``."""
+        """Run the election, and probe the address on the clients' ``port``, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.election.run(session, self._grant))
             while True:
@@ -58,7 +58,10 @@ class FloatingAddress:
                 await asyncio.sleep(_PROBE_PERIOD_S)
 
     async def release(self) -> None:
-        """After ``run``, return when the address has left. If the ports closed before that, new clients would be refused."""
+        """Give up the address after ``run``, and wait until it has left this host.
+
+        If the ports closed before that, new clients would be refused.
+        """
         self._grant(0)
         with suppress(TimeoutError):  # the service that removes it is down, so the kernel will
             async with asyncio.timeout(LEASE_S):

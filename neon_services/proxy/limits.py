@@ -19,7 +19,7 @@ _SWEEP_AT = 10_000
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """At most ``count`` events in ``period_s`` seconds."""
+    """A rate limit of at most ``count`` events in ``period_s`` seconds."""
 
     count: int
     period_s: float
@@ -67,7 +67,7 @@ class RateLimit:
 
 
 class Places:
-    """How many of something each key has at the moment."""
+    """Counts and limits how many slots each key holds at a time."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -91,7 +91,7 @@ class Places:
 
 
 def address_group(address: str, ipv4_bits: int = _IPV4_GROUP_BITS) -> str:
-    """What counts as one client: an IPv4 address, or a network of IPv6 addresses."""
+    """Return the group that counts as one client: an IPv4 address, or a network of IPv6 addresses."""
     try:
         parsed = ipaddress.ip_address(address.split("%")[0])
     except ValueError:

@@ -16,7 +16,7 @@ log = logging.getLogger(__name__)
 
 
 class Moves:
-    """What the control planes have said, and who wants to know."""
+    """The endpoints' moves that the control planes have reported, and the connections that watch for them."""
 
     def __init__(self) -> None:
         self._news: dict[str, Mapping[str, int]] = {}  # by control plane
@@ -56,7 +56,7 @@ class Moves:
 
     @contextlib.asynccontextmanager
     async def unless_stale(self, compute: Compute) -> AsyncIterator[None]:
-        """Raises TimeoutError when the compute is stale, or becomes so during the block."""
+        """Raise TimeoutError if the compute is stale, or becomes stale during the block."""
         if self.is_stale(compute):
             raise TimeoutError("its endpoint has failed over")
         async with asyncio.timeout(None) as deadline:

@@ -40,7 +40,7 @@ _POOLED_PARAMETERS |= {b"standard_conforming_strings", b"extra_float_digits"}
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What a client wants to reach; ``options`` are its words for the control plane, separated by spaces."""
+    """The endpoint that a client wants to reach. ``options`` are its words for the control plane, separated by spaces."""
 
     endpoint: str
     options: str = ""
@@ -60,7 +60,7 @@ def endpoint_of_host(host: str | None, zone: str) -> str | None:
 
 
 def asks_for_pooler(name: str | None) -> bool:
-    """Of a host name, or of an endpoint as ``options`` names it."""
+    """Return whether a host name, or an endpoint's name in ``options``, has the pooler's suffix."""
     return (name or "").lower().partition(".")[0].endswith(POOLER_SUFFIX)
 
 
@@ -102,7 +102,7 @@ class Startup:
 
     @property
     def role(self) -> str:
-        """Who wants to log in."""
+        """Return the name of the role that the client logs in as."""
         return self.parameters.get(b"user", b"").decode("utf-8", "replace")
 
     def packet_with(self, name: bytes, value: bytes) -> bytes:
@@ -110,7 +110,7 @@ class Startup:
 
     @property
     def plain(self) -> "Startup":
-        """For a client that is past the point where Postgres could negotiate the protocol's version or extensions with it."""
+        """Return this startup as protocol 3.0 without extensions, for a client with which Postgres can no longer negotiate."""
         parameters = {name: value for name, value in self.parameters.items() if not name.startswith(b"_pq_.")}
         return Startup(_packet(_PROTOCOL_3_0, parameters), parameters, self.options)
 

@@ -10,7 +10,7 @@ CANNOT_CONNECT_NOW = "57P03"
 
 
 class Refusal(NeonError):
-    """No session for this client. The text is for the client; ``kind`` labels the metric."""
+    """The refusal of a client's session. The message is for the client, and ``kind`` labels the metric."""
 
     def __init__(self, message: str, kind: str, sqlstate: str = "XX000", *, code: str = "") -> None:
         super().__init__(message, code=code)
@@ -57,12 +57,12 @@ def from_control_plane(status: int, message: str, code: str = "") -> Refusal:
 
 
 def wrong_password(role: str) -> Refusal:
-    """In Postgres's words."""
+    """Return the refusal of a wrong password, in Postgres's words."""
     return Refusal(f'password authentication failed for user "{role}"', "user", "28P01")
 
 
 def no_compute() -> Refusal:
-    """It should be running, and cannot be reached."""
+    """Return the refusal for a compute that should be running but cannot be reached."""
     return Refusal("Couldn't connect to compute node", "compute", CANNOT_CONNECT_NOW)
 
 

@@ -67,7 +67,7 @@ class Opening(asyncio.Protocol):
             await self._news
 
     def take_rest(self) -> bytes:
-        """What has come and nobody has read."""
+        """Remove and return the received bytes that have not been read."""
         data = bytes(self._received)
         self._received.clear()
         return data

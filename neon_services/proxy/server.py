@@ -48,7 +48,7 @@ MOST_DESCRIPTORS = 1 << 20
 
 @dataclass(frozen=True)
 class ProxyConfig:
-    """What the command line says."""
+    """The proxy's configuration from its command line."""
 
     zone: str
     postgres: tuple[str, int]
@@ -75,7 +75,10 @@ class ProxyConfig:
 
 
 def most_connections() -> int:
-    """How many Postgres clients there can be, with two descriptors each and a quarter of all for the rest."""
+    """Raise the descriptor limit, and return how many Postgres clients fit into it.
+
+    Each client takes two descriptors, and a quarter of all are kept for other uses.
+    """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     return (MOST_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, MOST_DESCRIPTORS)) * 3 // 8
@@ -89,7 +92,7 @@ class ProxyServer:
     """Starts and stops everything."""
 
     def __init__(self, config: ProxyConfig) -> None:
-        """Raises ConfigError when the certificate is not usable."""
+        """Set up the proxy. Raises ConfigError if the certificate is not usable."""
         self._config = config
         # clients that begin with TLS at once insist on the protocol's name
         self._postgres_tls = ServerTls(config.tls_key, config.tls_cert, alpn=("postgresql",))
@@ -217,14 +220,14 @@ class ProxyServer:
         await self._runners.pop(0).cleanup()  # probes that keep their connections must ask the newer one
 
     async def wait_until_unused(self) -> None:
-        """Until a newer process has taken over, and the last connection has ended."""
+        """Wait until a newer process has replaced this one and the last connection has ended."""
         await self._retired.wait()
         await asyncio.sleep(HEADER_TIMEOUT_S)  # a connection counts only when its PROXY protocol header has arrived
         while self._computes.connections:  # noqa: ASYNC110 - nothing depends on how soon it ends
             await asyncio.sleep(1)
 
     async def _ready(self, _: web.Request) -> web.Response:
-        """For load balancers and the floating address. ``/status`` only says that the process runs."""
+        """Report readiness to load balancers and the floating address. ``/status`` only says that the process runs."""
         reason = "it is stopping" if self._drain.has_begun else self._control_plane.why_not_ready()
         return json_response({"msg": f"this proxy cannot serve: {reason}"}, 503) if reason else web.Response()
 

@@ -23,7 +23,7 @@ PATIENCE_S = 0.25
 
 
 class Unanswered(NeonError):
-    """Nobody could be asked; an old answer is better than none."""
+    """No upstream could be asked, so an old answer is better than none."""
 
 
 @dataclass(slots=True)

@@ -26,7 +26,7 @@ class Succession:
     """This process's part."""
 
     def __init__(self, directory: Path) -> None:
-        """Raises OSError."""
+        """Find the earlier processes' sockets, and listen on this process's own. Raises OSError."""
         directory.mkdir(mode=0o700, exist_ok=True)
         self._own = directory / f"{os.getpid()}.socket"
         self._own.unlink(missing_ok=True)

@@ -29,7 +29,7 @@ class ApiFailure(NeonError):
 
 class Api:
     def __init__(self, on_wait: Callable[[str], None] = lambda _: None) -> None:
-        """Raises ApiFailure."""
+        """Read the API's URL, key and CA from the environment. Raises ApiFailure."""
         self._on_wait = on_wait
         self._host, self._key = os.environ.get("NEON_API_HOST", "").rstrip("/"), os.environ.get("NEON_API_KEY", "").strip()
         if not self._host.startswith(("http://", "https://")) or not self._host.endswith("/api/v2") or not self._key:
@@ -67,7 +67,7 @@ class Api:
                 time.sleep(_PAUSE_S)
 
     def change(self, method: str, path: str, body: Any = None) -> Any:
-        """Also waits for the operations of the answer. Raises ApiFailure."""
+        """Send a request, and wait for the operations in its answer. Raises ApiFailure."""
         answer, deadline = self(method, path, body), time.monotonic() + _TIMEOUT_S
         for operation in answer["operations"]:
             self._wait_for(operation, deadline)

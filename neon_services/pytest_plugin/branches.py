@@ -41,7 +41,9 @@ def _expiry() -> dict[str, str]:
 
 
 def _without_dns(uri: str) -> str:
-    """For neon-local, as it prints its own: drivers agree on no way to resolve a private name or to trust a private CA.
+    """Rewrite a URI of neon-local without DNS and TLS, as neon-local prints its own.
+
+    Drivers agree on no way to resolve a private name or to trust a private CA.
 
     Postgres is on the API's host. A container does not know on which port it was published, so NEON_PUBLIC_PORT can say that.
     """
@@ -88,7 +90,7 @@ class Branches:
         return self._prepared.popleft().result()
 
     def delete_soon(self, branch_id: str) -> None:
-        """If that fails, ``end`` tries again and reports it."""
+        """Delete a branch in the background. If that fails, ``end`` tries again and reports the error."""
         self._deleting.submit(self._delete, branch_id)
 
     def renew(self) -> None:
@@ -97,7 +99,10 @@ class Branches:
                 self._api("PATCH", f"{self._path}/{branch_id}", {"branch": _expiry()})
 
     def end(self) -> None:
-        """By name, which also finds a branch whose creation was not answered."""
+        """Delete this worker's branches, and the template if it is unused.
+
+        Branches are found by name, which also finds one whose creation was not answered.
+        """
         self._creating.shutdown(cancel_futures=True)
         self._deleting.shutdown()
         with ThreadPoolExecutor(4) as pool:
@@ -132,14 +137,17 @@ class Branches:
         return next((one["id"] for one in self._search(self._template_name) if one["name"] == self._template_name), "")
 
     def _find_parent(self, wanted: str) -> str:
-        """Without a name the API takes the key's branch, or the default one."""
+        """Return the parent's ID, or "" without a name. The API then takes the key's branch, or the default one."""
         if not wanted:
             return ""
         found = [one for one in self._search(wanted) if wanted in (one["id"], one["name"])]
         return _only(found, "branches", wanted, "neon_parent")
 
     def _make_template(self, migrate: Callable[[Branch], None]) -> str:
-        """It gets its name last, so that no worker takes one whose migration has failed."""
+        """Create and migrate the template branch.
+
+        It gets its name last, so that no worker takes a template whose migration has failed.
+        """
         branch, endpoint = self._start("migrating", self._find_parent(self._settings.parent))
         migrate(branch)
         self._api.change("POST", f"{endpoint}/suspend")

@@ -41,7 +41,10 @@ class _Requests:
         self._queue.put(_END)
 
     def next(self) -> dict[str, Any]:
-        """Raises _Ended. A process that a test has forked can keep the pipe open, so this watches the parent, too."""
+        """Return the next request, or raise _Ended.
+
+        A process that a test has forked can keep the pipe open, so this watches the parent, too.
+        """
         while os.getppid() == self._parent:
             with contextlib.suppress(queue.Empty):
                 if (request := self._queue.get(timeout=_WATCH_S)) == _END:

@@ -119,5 +119,5 @@ def neon_branch(_neon_keeper: Keeper) -> Iterator[Branch]:
 
 @pytest.fixture(scope="session")
 def neon_worker_branch(_neon_keeper: Keeper) -> Iterator[Branch]:
-    """Like ``neon_branch``, but one for all tests of this worker."""
+    """Provide a branch like ``neon_branch``, but shared by all tests of this worker."""
     yield from _neon_keeper.lend()

@@ -22,7 +22,7 @@ async def describe(session: Session, login: Mapping[str, str], *, one_database: 
 
 
 async def check_base_backup(session: Session) -> None:
-    """Raises NeonError."""
+    """Raise NeonError if this role cannot take a base backup of the source, or no cluster could run that backup."""
     query = "SELECT rolname FROM pg_roles WHERE rolname = session_user AND NOT (rolsuper OR rolreplication)"
     if roles := await column(session, query):
         raise NeonError(f"role {roles[0]} may not take a base backup: give it the attribute REPLICATION on the source")

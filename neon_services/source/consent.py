@@ -17,7 +17,7 @@ def unnamed(names: Collection[str], patterns: list[str]) -> list[str]:
 
 
 def judge_export(lacking: Collection[str], discarded: list[str]) -> str:
-    """Why an export is refused whose unlogged tables and sequences would be empty."""
+    """Return why an export is refused because its unlogged tables and sequences would be empty, or ""."""
     if not (lost := unnamed(lacking, discarded)):
         return ""
     return (
@@ -29,7 +29,7 @@ def judge_export(lacking: Collection[str], discarded: list[str]) -> str:
 def judge_source(
     logins: Logins | None, survey: Survey | None, consent: Consent, *, is_backup: bool = False
 ) -> tuple[str, list[str]]:
-    """What a copy of a whole server would lose without the operator's consent, and the warnings."""
+    """Return what a copy of a whole server would lose without the operator's consent, and the warnings."""
     logins, survey, refusals, warnings = logins or Logins([], [], [], True), survey or Survey(), [], []
     grant = "" if is_backup else f"run `{SOURCE_GRANT}` there, or "
     if logins.undecided and not consent.allow_login:

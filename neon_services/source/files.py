@@ -55,7 +55,7 @@ class FileBackup:
         return await column(self._session, "SELECT pg_ls_dir(%s, true, false)", directory)
 
     async def _read(self, path: str, offset: int) -> AsyncIterator[bytes]:
-        """Nothing of a file that was deleted meanwhile."""
+        """Yield a file's content in pieces, and nothing if the file was deleted meanwhile."""
         async with psycopg.AsyncCursor(self._session) as cursor:  # the session's own cursors cannot return binary values
             while True:
                 await cursor.execute("SELECT pg_read_binary_file(%s, %s, %s, true)", (path, offset, _PIECE_BYTES), binary=True)

@@ -39,7 +39,10 @@ async def _next_result(session: Session) -> PGresult | None:
 
 
 class BaseBackup:
-    """Of Postgres 15 or later. The fields are set as the server tells them: all but ``end_lsn`` before the first piece."""
+    """A BASE_BACKUP of Postgres 15 or later.
+
+    The fields are set as the server reports them: all but ``end_lsn`` before the first piece.
+    """
 
     def __init__(self, session: Session, options: str) -> None:
         self._session, self._options = session, options
@@ -92,7 +95,7 @@ class WalStream:
         self.has_ended = result is None or result.status != ExecStatus.COPY_BOTH
 
     async def read(self, timeout_s: float) -> list[SenderMessage]:
-        """All that has arrived, after waiting so long for the first message."""
+        """Return the messages that have arrived, waiting up to ``timeout_s`` for the first."""
         messages, total = list[SenderMessage](), 0
         while total < _BATCH_BYTES and not self.has_ended:
             size, message = self._session.pgconn.get_copy_data(1)

@@ -7,7 +7,7 @@ from tools.reference import extensions, limits, metrics, openapi, pages, setting
 
 
 def files() -> dict[str, str]:
-    """What each file should contain."""
+    """Return the generated content of each reference file, by name."""
     return {
         "variables.md": variables.page(),
         "api.md": openapi.page(),

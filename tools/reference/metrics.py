@@ -17,7 +17,10 @@ _BUILDING_BLOCKS = ("HotHistogram", "HotCounter", "UnsuffixedCounter")
 
 
 def _collectors(module: ModuleType) -> Iterator[Any]:
-    """Its collectors. One that reads a service's state at each scrape gets mocks, for which it has names but no values."""
+    """Yield a module's collectors.
+
+    A collector that reads a service's state at each scrape gets mocks, so it has names but no values.
+    """
     for name, value in vars(module).items():
         if not inspect.isclass(value):
             if Collector in type(value).__mro__ and type(value).__name__ != "CollectorRegistry":

@@ -20,7 +20,7 @@ def _complaint(stderr: bytes) -> str:
 
 
 def checked_recipients(recipients: Sequence[str], identity: Path | None) -> list[str]:
-    """These and the public keys of an identity file, sorted. Raises ConfigError."""
+    """Validate the recipients, and return them sorted, with the public keys of an identity file. Raises ConfigError."""
     if not recipients and identity is None:
         return []
     if shutil.which("age") is None:

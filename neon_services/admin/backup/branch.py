@@ -47,7 +47,7 @@ class Policy:
 
 @dataclass(frozen=True)
 class Placement:
-    """Where the control plane has a branch now."""
+    """A branch's current tenant, timeline and nodes, according to the control plane."""
 
     nodes: list[Node]
     tenant: Tenant
@@ -240,7 +240,9 @@ class BranchBackup:
 
 
 def _piece_offset(chain: Chain) -> int:
-    """Where the next upload of the last segment begins. A short piece is replaced by a longer one, which bounds their number.
+    """Return the offset at which the next upload of the last segment begins.
+
+    A short piece is replaced by a longer one, which bounds their number.
 
     It depends on the catalog alone, so a run replaces what a killed one has stored.
     """
@@ -249,7 +251,10 @@ def _piece_offset(chain: Chain) -> int:
 
 
 def _page_headers(chain: Chain, size: int) -> bytes:
-    """What precedes a timeline's start in its first segment. The safekeepers' own headers may lack the system identifier."""
+    """Return the bytes that precede a timeline's start in its first segment.
+
+    The safekeepers' own headers may lack the system identifier.
+    """
     if not size:
         return b""
     position = record_start(chain.timeline_start_lsn)

@@ -68,7 +68,7 @@ class Chain(msgspec.Struct, kw_only=True):
         return f"{self.name}/wal/{segment_file_name(segment)}.partial{f'.{offset}' if offset else ''}{self.suffix}"
 
     def piece_keys(self) -> list[str]:
-        """Of the last segment."""
+        """Return the keys of the last segment's pieces."""
         offsets = [0, *self.pieces] if self.end_lsn % WAL_SEGMENT_SIZE else []
         return [self.piece_key(segment_number(self.end_lsn), offset) for offset in offsets]
 
@@ -84,7 +84,7 @@ class Chain(msgspec.Struct, kw_only=True):
         return {key: size + size // _AGE_CHUNK_BYTES * tag_bytes for key, size in sizes.items()}
 
     def needed_sizes(self) -> dict[str, int]:
-        """The same for all its bases and their WAL."""
+        """Return the files of all the chain's base backups and their WAL, with the least size of each."""
         bases = {self.base_key(base): base.stored_bytes for base in self.bases}
         return bases | self.wal_sizes(self.bases[0]) if bases else {}
 
@@ -107,7 +107,7 @@ class Catalog(msgspec.Struct, kw_only=True):
 
     @classmethod
     def parse(cls, content: bytes, where: str) -> "Catalog":
-        """Raises CorruptionError."""
+        """Parse ``backup.json``. Raises CorruptionError."""
         try:
             catalog = msgspec.json.decode(content, type=cls)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -131,7 +131,7 @@ class Catalog(msgspec.Struct, kw_only=True):
         return self.chains[-1] if self.chains and not self.chains[-1].closed else None
 
     def bases(self) -> list[tuple[Chain, Base]]:
-        """Oldest first."""
+        """Return all base backups with their chains, oldest first."""
         return [(chain, base) for chain in self.chains for base in chain.bases]
 
     def base_for(self, time_s: float) -> tuple[Chain, Base] | None:

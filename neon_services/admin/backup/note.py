@@ -128,7 +128,7 @@ _RESTORE_COMMAND = (
 
 
 def notes(catalog: Catalog) -> dict[str, bytes]:
-    """By key."""
+    """Return the note and the restore scripts by their keys."""
     chains = [chain for chain in catalog.chains if chain.bases]
     if not chains:
         return {}

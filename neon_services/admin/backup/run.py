@@ -30,7 +30,7 @@ class Run:
         self._errors: dict[str, Exception] = {}  # of this run
 
     def check(self) -> Result:
-        """Of the recipients and the branches, without writing anything. Raises ConfigError."""
+        """Check the recipients and the branches without writing anything. Raises ConfigError."""
         checked_recipients(self._policy.recipients, None)
         tenants = self._cluster.tenants()
         for name in self._names:
@@ -65,7 +65,10 @@ class Run:
         )
 
     def _add_default_branches(self) -> None:
-        """If the projects cannot be listed, the last report stays and becomes overdue. Raises NeonError."""
+        """Add every project's default branch to the run.
+
+        If the projects cannot be listed, the last report stays and becomes overdue. Raises NeonError.
+        """
         self._cluster.require_control_plane()
         tenants = [tenant for tenant in self._cluster.tenants() if not tenant.deleted]
         uses = Counter(tenant.name for tenant in tenants)

@@ -61,7 +61,7 @@ class WalSource:
         self.flush_lsn = self._newest.log[1]  #: clients may have been told of commits up to here
 
     def check_history(self, from_lsn: Lsn, until_lsn: Lsn, sha256: str) -> None:
-        """Raises HistoryLost unless the timeline has WAL with this digest."""
+        """Raise HistoryLost unless the timeline has WAL with this digest."""
         newest = self._newest
         if newest.log[1] < until_lsn:
             raise HistoryLost(f"the timeline now ends at {format_lsn(newest.log[1])}, before the backup")
@@ -111,7 +111,7 @@ class BaseSource:
         client.call(Scope.PAGESERVER_API, "POST", self._http, f"{self._path}/lsn_lease", {"lsn": format_lsn(self.lsn)})
 
     def base(self, timeline_start_lsn: Lsn) -> Base:
-        """Raises NeonError."""
+        """Return the catalog's record of this base backup. Raises NeonError if the pageserver has not ingested the WAL yet."""
         if self.lsn == timeline_start_lsn:
             return Base(self._time_s, self.lsn, self.lsn, self._size_bytes)
         if self.lsn < timeline_start_lsn or not self._info["prev_record_lsn"]:

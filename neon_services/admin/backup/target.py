@@ -20,7 +20,7 @@ class Target:
     s3_region: str = "us-east-1"
 
     def check(self) -> None:
-        """Raises ConfigError."""
+        """Raise ConfigError unless the target is an existing directory or a well-formed S3 location."""
         scheme, separator, rest = self.location.partition("://")
         if separator:
             if scheme != "s3" or not rest.partition("/")[0]:
@@ -70,7 +70,7 @@ class Folder:
         return sent
 
     def download(self, key: str, path: Path) -> None:
-        """Into a new file. Raises ObjectNotFound."""
+        """Download an object into a new file. Raises ObjectNotFound."""
         for start in itertools.count(0, _RANGE_BYTES):
             content = asyncio.run(self._storage.get(key, start, start + _RANGE_BYTES))
             with path.open("ab") as file:

@@ -85,7 +85,7 @@ class Drill:
         }
 
     def _find(self, name: str) -> tuple[str, Catalog]:
-        """Of several branches that had this name, the last."""
+        """Return the prefix and catalog of a branch's backup. Of several branches that had this name, the latest is chosen."""
         found = []
         for project in self.target.list_directories(""):
             for branch in self.target.list_directories(f"{project}/") if project != "lost+found" else ():
@@ -97,7 +97,7 @@ class Drill:
         return max(found, key=lambda pair: pair[1].bases()[-1][0].complete_s)
 
     def _check_complete(self, prefix: str, catalog: Catalog) -> None:
-        """Also of the bases and segments that this restore does not read."""
+        """Raise CorruptionError if any file is missing or truncated, even one that this restore does not read."""
         stored = {key.removeprefix(prefix): size for key, size in self.target.sizes(prefix).items()}
         needed = {key: size for chain in catalog.chains for key, size in chain.needed_sizes().items()}
         if lost := missing(needed | dict.fromkeys(notes(catalog), 1), stored):

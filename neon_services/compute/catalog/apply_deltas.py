@@ -19,7 +19,7 @@ _DATABASE = "SELECT 1 FROM pg_database WHERE datname = %s"
 
 
 async def rename_roles(session: Session, operations: tuple[DeltaOperation, ...]) -> None:
-    """Before roles are created, so that the new name is not taken for a missing role."""
+    """Rename roles. This runs before roles are created, so that the new name is not taken for a missing role."""
     await _rename(session, [o for o in operations if o.action == "rename_role"], _ROLE, "ROLE")
 
 

@@ -49,7 +49,7 @@ async def apply_spec(spec: ComputeSpec, privileged_role: str, socket_directory: 
 
 
 async def _drop_invalid_databases(session: Session) -> None:
-    """What an interrupted DROP DATABASE has left."""
+    """Drop the databases that an interrupted DROP DATABASE has left."""
     rows = await (await session.execute("SELECT datname FROM pg_database WHERE datconnlimit = -2")).fetchall()
     for (name,) in rows:
         log.warning("dropping database %s, which an interrupted DROP DATABASE has left", name)
@@ -126,7 +126,10 @@ async def _grant_all(session: Session, database: str, role: str) -> None:
 
 
 async def ensure_health_check_table(session: Session) -> None:
-    """What ``check_writability`` writes to. No start creates it, because migration tools refuse a schema that is not empty."""
+    """Create the table that ``check_writability`` writes to.
+
+    No start creates it, because migration tools refuse a schema that is not empty.
+    """
     query = "SELECT to_regclass('public.health_check') IS NOT NULL OR to_regnamespace('public') IS NULL"
     row = await (await session.execute(query)).fetchone()
     if not row or not row[0]:

@@ -27,7 +27,7 @@ _MESSAGE_MAX = 1000
 
 
 class CatalogChanges:
-    """Those of one compute."""
+    """Applies the catalog changes of one compute, and remembers their outcomes."""
 
     def __init__(self, server: Server, privileged_role: str, copy_key: str = "") -> None:
         self._server = server
@@ -37,7 +37,7 @@ class CatalogChanges:
         self._has_arrived = False  # this start has detached a new timeline already
 
     def outcomes(self, changes: Sequence[Change]) -> dict[int, Outcome]:
-        """Of those that have ended."""
+        """Return the outcomes of those changes that have ended, by ID."""
         return {change.id: outcome for change in changes if (outcome := self._ledger.outcome(change.id)) is not None}
 
     async def apply(self, changes: Sequence[Change], new_branch: str = "", *, runs_jobs: bool = False) -> str | None:

@@ -37,11 +37,11 @@ Versions = dict[str, list[tuple[str, str]]]  #: by database, the stored version 
 
 
 class CollationsUnreadable(NeonError):
-    """With Postgres's reason."""
+    """The collation versions cannot be read. The message has Postgres's reason."""
 
 
 class Collations:
-    """Of one compute."""
+    """The collation checks of one compute."""
 
     def __init__(self, activity: ActivityWatch) -> None:
         self._activity = activity
@@ -66,7 +66,7 @@ class Collations:
             await asyncio.sleep(_NEXT_CHECK_S)
 
     async def check(self, server: Server) -> CollationReport:
-        """Raises CollationsUnreadable."""
+        """Report the indexes with outdated collation versions in all databases. Raises CollationsUnreadable."""
         report, room, deadline = CollationReport(), INDEXES_MAX, _deadline()
         async with self._lock:
             async with self._session(server, "postgres", deadline) as session:
@@ -107,7 +107,10 @@ async def record_versions(session: Session, database: str) -> None:
 
 
 async def read_versions(server: Server, session: Session) -> Versions:
-    """Before pg_upgrade, which takes the versions of built-in collations from initdb although it rebuilds no index."""
+    """Read the collation versions in use before pg_upgrade.
+
+    It takes those of built-in collations from initdb, although it rebuilds no index.
+    """
     versions: Versions = {}
     for database in await column(session, "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"):
         async with await server.connect(database) as inside:
@@ -118,7 +121,7 @@ async def read_versions(server: Server, session: Session) -> Versions:
 
 
 async def restore_versions(server: Server, versions: Versions) -> None:
-    """After pg_upgrade. Also those that matched: the new major may be linked with another ICU."""
+    """Restore the collation versions after pg_upgrade, also those that matched: the new major may link another ICU."""
     for database, rows in versions.items():
         async with await server.connect(database) as inside:
             await inside.cursor().executemany(_RESTORE, rows)

@@ -14,13 +14,13 @@ _SUBSCRIPTIONS = f"FROM pg_subscription WHERE subdbid = (SELECT oid {_DATABASE})
 
 
 async def check_create(session: Session, change: Change) -> None:
-    """Raises ChangeRefused."""
+    """Raise ChangeRefused if the database exists and the change is not lenient."""
     if not change.lenient and await exists(session, _DATABASE, change.name):
         raise ChangeRefused(409, f"database {change.name} already exists")
 
 
 async def create(session: Session, change: Change, privileged_role: str) -> None:
-    """It may be repeated. Raises ChangeRefused."""
+    """Create the database. The call is idempotent. Raises ChangeRefused."""
     if not await exists(session, _DATABASE, change.name):
         try:
             await execute(session, "CREATE DATABASE {} OWNER {}", change.name, change.owner)
@@ -32,7 +32,7 @@ async def create(session: Session, change: Change, privileged_role: str) -> None
 
 
 async def alter(session: Session, change: Change) -> None:
-    """Another owner and name, in the caller's transaction."""
+    """Change the database's owner and name, in the caller's transaction."""
     if change.owner:
         await execute(session, "ALTER DATABASE {} OWNER TO {}", change.name, change.owner)
     if change.new_name:
@@ -40,7 +40,7 @@ async def alter(session: Session, change: Change) -> None:
 
 
 async def check_delete(session: Session, name: str) -> None:
-    """What DROP DATABASE refuses even with FORCE. Raises ChangeRefused."""
+    """Raise ChangeRefused for a database that DROP DATABASE would refuse even with FORCE."""
     if gids := await column(session, "SELECT gid FROM pg_prepared_xacts WHERE database = %s", name):
         raise ChangeRefused(422, f"database {name} has the prepared transaction {gids[0]}: commit it or roll it back first")
     if slots := await column(session, "SELECT slot_name FROM pg_replication_slots WHERE database = %s AND active", name):

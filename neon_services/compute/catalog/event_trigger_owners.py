@@ -19,7 +19,7 @@ FROM given, pg_database d WHERE datname = current_database() AND evtowner >= 163
 
 
 async def disarm_triggers(server: Server, session: Session) -> Triggers:
-    """In the old cluster, which is a scratch copy: disable them all, and give them to the superuser."""
+    """Disable all event triggers of the old cluster, which is a scratch copy, and give them to the superuser."""
     triggers: Triggers = {}
     for database in await column(session, _DATABASES):
         async with await server.connect(database) as inside:
@@ -29,7 +29,7 @@ async def disarm_triggers(server: Server, session: Session) -> Triggers:
 
 
 async def restore_triggers(server: Server, triggers: Triggers) -> None:
-    """In the new cluster, after its last DDL."""
+    """Restore the owners and states of event triggers in the new cluster. Call this after its last DDL."""
     for database, found in triggers.items():
         async with await server.connect(database) as inside:
             for name, owner, enabled in found:

@@ -17,7 +17,7 @@ FROM given, pg_database d WHERE datname = current_database()
 
 
 async def read_owners(server: Server, session: Session) -> Owners:
-    """In the old cluster."""
+    """Read the extensions' owners in the old cluster."""
     owners: Owners = {}
     for database in await column(session, _DATABASES):
         async with await server.connect(database) as inside:
@@ -27,7 +27,7 @@ async def read_owners(server: Server, session: Session) -> Owners:
 
 
 async def restore_owners(server: Server, owners: Owners) -> None:
-    """In the new cluster, whose roles have the same OIDs."""
+    """Give the extensions back to their owners in the new cluster, whose roles have the same OIDs."""
     for database, extensions in owners.items():
         async with await server.connect(database) as inside:
             for name, owner in extensions:

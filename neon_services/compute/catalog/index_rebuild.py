@@ -37,7 +37,7 @@ _INVALIDATE = "UPDATE pg_index SET indisvalid = false WHERE indexrelid = ANY(%s:
 
 
 class IndexRebuild:
-    """One transaction for each database, so an interrupted rebuild begins again at the next start."""
+    """Rebuilds indexes in one transaction per database, so an interrupted rebuild begins again at the next start."""
 
     def __init__(self) -> None:
         self._due: list[tuple[Session, list[str]]] = []

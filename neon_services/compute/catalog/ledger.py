@@ -31,7 +31,7 @@ class Ledger(msgspec.Struct, omit_defaults=True):
     disconnected: dict[int, str] = {}  #: for each database's oid, the encrypted options of its foreign servers
 
     def outcome(self, number: int) -> Outcome | None:
-        """None for a change that has not ended."""
+        """Return a change's outcome, or None if the change has not ended."""
         return self.outcomes.get(number, Outcome() if number <= self.forgotten else None)
 
     def ended(self, number: int, outcome: Outcome, due: Collection[int]) -> "Ledger":
@@ -45,13 +45,13 @@ class Ledger(msgspec.Struct, omit_defaults=True):
 
 
 async def read_ledger(session: Session) -> Ledger:
-    """Empty before the first change."""
+    """Read the ledger, which is empty before the first change."""
     found = await column(session, f"SELECT description FROM {_ROW}")
     return msgspec.json.decode(found[0], type=Ledger) if found else Ledger()
 
 
 async def write_ledger(session: Session, ledger: Ledger) -> Ledger:
-    """In the caller's transaction, if there is one."""
+    """Store the ledger, in the caller's transaction if there is one."""
     text = msgspec.json.encode(ledger).decode()
     async with session.transaction():
         await session.execute(f"DELETE FROM {_ROW}")  # type: ignore[arg-type]

@@ -25,7 +25,7 @@ _GRANTORS_COUNT_FROM = 160000
 
 
 async def renew(session: Session, change: Change) -> None:
-    """In the caller's transaction. Raises ChangeRefused."""
+    """Create or renew the role of a personal login, in the caller's transaction. Raises ChangeRefused."""
     name, role = change.name, change.owner
     if not await exists(session, _ROLE, role):
         raise ChangeRefused(404, f"role {role} does not exist")

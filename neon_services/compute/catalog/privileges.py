@@ -67,7 +67,10 @@ async def _upgrade_owners(session: Session, privileged_role: str) -> None:
 
 
 async def keep_managing_roles(session: Session, privileged_role: str, old_major: int) -> None:
-    """After pg_upgrade. From Postgres 16 on, CREATEROLE needs ADMIN OPTION on a role, and owners have no superuser to ask."""
+    """Let owners go on managing their roles after pg_upgrade.
+
+    From Postgres 16 on, CREATEROLE needs ADMIN OPTION on a role, and owners have no superuser to ask.
+    """
     if old_major * 10000 >= _ALWAYS_HAD_CREATEROLE:
         return
     query = (
@@ -84,7 +87,10 @@ async def keep_managing_roles(session: Session, privileged_role: str, old_major:
 
 
 async def _take_over_grants(session: Session, privileged_role: str) -> None:
-    """From 16 on only its grantor revokes a membership, and pg_upgrade has made the superuser the grantor of all."""
+    """Make the privileged role the grantor of the memberships that it administers.
+
+    From Postgres 16 on only its grantor can revoke a membership, and pg_upgrade has made the superuser the grantor of all.
+    """
     query = """
         SELECT format('GRANT %%1$s TO %%2$s WITH ADMIN %%3$s, INHERIT %%4$s GRANTED BY %%5$s; REVOKE %%1$s FROM %%2$s',
             m.roleid::regrole, m.member::regrole, m.admin_option::text, m.inherit_option::text, admin.member::regrole)

@@ -20,7 +20,7 @@ _DEPENDENCIES = (
 
 
 async def create(session: Session, change: Change, privileged_role: str) -> None:
-    """In the caller's transaction. Raises ChangeRefused."""
+    """Create a role, in the caller's transaction. Raises ChangeRefused."""
     if not await exists(session, _ROLE, change.name):
         login, verifier = not change.no_login, change.verifier or None
         await create_role(session, change.name, privileged_role, login=login, verifier=verifier, superuser=change.superuser)
@@ -31,7 +31,7 @@ async def create(session: Session, change: Change, privileged_role: str) -> None
 
 
 async def set_password(session: Session, change: Change) -> None:
-    """In the caller's transaction. Raises ChangeRefused."""
+    """Set a role's password, in the caller's transaction. Raises ChangeRefused."""
     await _check_may_change(session, change)
     await execute(session, "ALTER ROLE {} PASSWORD {}", change.name, sql.Literal(change.verifier))
     if await exists(session, f"{_ROLE} AND rolvaliduntil < now()", change.name):  # the new password has to log in

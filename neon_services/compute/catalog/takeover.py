@@ -185,7 +185,7 @@ async def settle_jobs(server: Server, session: Session, ledger: Ledger) -> Ledge
 async def _roll_back_blockers(
     server: Server, session: Session, looking: Session, tables: tuple[str, ...] = ("pg_authid", "pg_subscription")
 ) -> None:
-    """Nobody could ever finish a prepared transaction that keeps the compute from starting."""
+    """Roll back the prepared transactions that keep the compute from starting, because no client could ever finish them."""
     for gid, database in await (await looking.execute(_BLOCKERS, {"tables": list(tables)})).fetchall():
         log.warning("rolling back the prepared transaction %r on this branch: it has changed %s", gid, " or ".join(tables))
         async with server.inside(session, database) as inside:

@@ -27,7 +27,10 @@ def is_archiving(archive_mode: str | None) -> bool:
 
 
 async def restore_archive_queue(directory: DataDirectory, proposer: ProposerChild, archive_mode: str | None) -> None:
-    """Before Postgres starts. Raises ProposerFailed, and NeonError when the safekeepers do not even give the last segment."""
+    """Fetch and queue the WAL that still has to be archived, before Postgres starts.
+
+    Raises ProposerFailed, and NeonError if the safekeepers cannot supply even the last segment.
+    """
     position, wal = directory.path / ARCHIVE, directory.path / WAL_DIRECTORY
     if not is_archiving(archive_mode):
         if position.exists():
@@ -65,7 +68,7 @@ def _queue_histories(pgdata: Path) -> None:
 
 
 def histories_at_stop(pgdata: Path) -> bytes | None:
-    """What ``BACKUP_HISTORIES`` is to hold after a clean shutdown; None when it stays absent."""
+    """Return the content of ``BACKUP_HISTORIES`` after a clean shutdown, or None if the file stays absent."""
     wal = pgdata / WAL_DIRECTORY
     waiting = (wal / status.stem for status in wal.glob("archive_status/*.backup.ready"))
     if texts := {path.name: path.read_bytes().decode("latin-1") for path in waiting if path.exists()}:
@@ -83,7 +86,7 @@ async def _fetch(directory: DataDirectory, proposer: ProposerChild, segment: int
 
 
 def position_at_stop(pgdata: Path, checkpoint_lsn: Lsn) -> bytes | None:
-    """What ``ARCHIVE`` is to hold after a clean shutdown; None when it stays as it is."""
+    """Return the content of ``ARCHIVE`` after a clean shutdown, or None if the file stays as it is."""
     position = pgdata / ARCHIVE
     if not position.exists():
         return None

@@ -53,7 +53,7 @@ PAGE_ROW = np.dtype([("spc", "<u4"), ("db", "<u4"), ("rel", "<u4"), ("fork", "<u
 
 @dataclass(frozen=True, slots=True)
 class MapIdentity:
-    """What a map belongs to; the library refuses it anywhere else."""
+    """The cluster, timeline and LSN that a block map belongs to. The library refuses the map anywhere else."""
 
     system_id: int
     base_lsn: Lsn
@@ -62,7 +62,7 @@ class MapIdentity:
 
 @dataclass(frozen=True, slots=True)
 class CacheState:
-    """What the library notes in the map while it runs."""
+    """The cache's state and counters, which the library keeps in the block map while it runs."""
 
     horizon: Lsn  #: pages are fetched at this LSN
     cached_bytes: int
@@ -92,12 +92,12 @@ class LocalForks:
 
 
 def word_counts(sizes: np.ndarray) -> np.ndarray:
-    """How many words the bitmaps of these forks have."""
+    """Return the number of words in each fork's bitmap."""
     return (sizes["nblocks"].astype(np.int64) + 63) // 64
 
 
 def read_cache_state(path: Path) -> CacheState:
-    """From the map of a running server. Raises OSError."""
+    """Read the cache's state from the block map of a running server. Raises OSError."""
     with path.open("rb") as file:
         header = file.read(HEADER_SIZE).ljust(HEADER_SIZE, b"\0")
     *counters, horizon, blocks, _ = _CHANGING.unpack_from(header)
@@ -125,7 +125,7 @@ def read_sizes(content: bytes) -> np.ndarray:
 
 
 def read_presence(content: bytes, sizes: np.ndarray) -> LocalForks:
-    """Which blocks of files of these sizes are present, by the map of a server that has ended. Raises ValueError."""
+    """Return which blocks of forks of these sizes are present, by the map of a stopped server. Raises ValueError."""
     slots, later = _FIXED.unpack_from(content, _PREFIX.size)[3], _CHANGING.unpack_from(content)[-1]
     tables = [np.frombuffer(content, _ENTRY, slots, HEADER_SIZE), np.frombuffer(content, _ENTRY, later and _LATER_SLOTS, later)]
     entries = np.concatenate([table[table["state"] != 0] for table in tables])
@@ -146,7 +146,7 @@ def match_forks(these: np.ndarray, those: np.ndarray) -> tuple[np.ndarray, np.nd
 
 
 def _expand(counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """For all items of groups of these sizes: the number of the group, and the place in it."""
+    """Return the group number and the position in its group of each item, for groups of these sizes."""
     group = np.repeat(np.arange(len(counts)), counts)
     return group, np.arange(len(group)) - (np.cumsum(counts) - counts)[group]
 
@@ -180,7 +180,10 @@ def _hashes(rows: np.ndarray) -> np.ndarray:
 
 
 def _fork_keys(rows: np.ndarray, databases: np.ndarray) -> np.ndarray:
-    """One sortable number per relation fork; ``databases`` (sorted) tell the tablespace too, as only 0 is the shared one."""
+    """Return one sortable number per relation fork.
+
+    The sorted ``databases`` imply the tablespace, because only database 0 is shared.
+    """
     rank = np.searchsorted(databases, rows["db"]).astype(np.uint64)
     return (rank << np.uint64(34)) ^ (rows["rel"].astype(np.uint64) << np.uint64(2)) ^ rows["fork"]
 

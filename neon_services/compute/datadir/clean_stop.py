@@ -87,7 +87,7 @@ class _Fork(NamedTuple):
 
     @property
     def is_hole(self) -> bool:
-        """Nothing of it was ever read or written here."""
+        """Return whether no block of this fork was ever read or written on this compute."""
         return self.file.stat().st_blocks == 0
 
     def pages(self) -> Iterator[_Page]:
@@ -125,14 +125,14 @@ def _has_checksums(pgdata: Path) -> bool:
 
 
 def unlogged_epoch(pgdata: Path) -> str:
-    """That of the last compute if unlogged tables have survived it, and otherwise a new one."""
+    """Return the last compute's epoch if unlogged tables have survived it, and otherwise a new epoch."""
     if not (path := pgdata / UNLOGGED_EPOCH).exists():
         path.write_bytes(os.urandom(16))
     return path.read_bytes().hex()
 
 
 async def keep_local_state(directory: DataDirectory, proposer: ProposerChild, hot_pages: bytes | None = None) -> list[str]:
-    """When Postgres has shut down cleanly, put what it kept in files only into the WAL; what is dropped."""
+    """After a clean shutdown, write to the WAL what Postgres kept only in files. Return a message for each dropped part."""
     size, dropped = 0, list[str]()
     try:
         pieces = wal_behind_clean_stop(directory, hot_pages, dropped.append)
@@ -256,7 +256,7 @@ def _free_space(forks: Iterable[_Fork]) -> Iterator[_Page]:
 
 
 def _statistics(pgdata: Path, name: str, drop: Callable[[str], None]) -> bytes:
-    """One of the server's files of statistics as it is stored; nothing when it is missing or too large."""
+    """Return one of the server's statistics files in its stored form, or nothing if it is missing or too large."""
     path = pgdata / name
     if not (size := path.stat().st_size if path.exists() else 0):
         return b""

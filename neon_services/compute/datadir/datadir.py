@@ -68,7 +68,7 @@ _FORK_SUFFIX = {0: "", 1: "_fsm", 2: "_vm", 3: "_init"}
 
 @dataclass(frozen=True, slots=True)
 class DataDirectory:
-    """What was built."""
+    """A data directory that was built from a basebackup."""
 
     path: Path
     base_lsn: Lsn
@@ -170,7 +170,7 @@ def build_data_directory(
 
 
 def standby_settings(control: ControlFile) -> dict[str, int]:
-    """Those that a standby must have at least as high as its primary."""
+    """Return the settings that must be at least as high on a standby as on its primary."""
     return {
         "max_connections": control.max_connections,
         "max_worker_processes": control.max_worker_processes,
@@ -304,7 +304,7 @@ def _relation_keys(rows: np.ndarray) -> np.ndarray:
 
 
 def _placed(name: str) -> str:
-    """Where a member goes: the two guarded directories have other names."""
+    """Return the path of a basebackup's member in the data directory, where the two guarded directories are renamed."""
     top, slash, rest = name.partition("/")
     return {"pg_wal": WAL_DIRECTORY, "base": BASE_DIRECTORY}.get(top, top) + slash + rest
 

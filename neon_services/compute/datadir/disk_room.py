@@ -65,7 +65,7 @@ def _delete(path: Path) -> None:
 
 
 def has_filled_disk(pgdata: Path) -> bool:
-    """Whether there is no room for a WAL segment, and a good part of the disk is taken by pages that a new start drops."""
+    """Return whether no WAL segment fits on the disk, and over a tenth of the disk holds pages that a restart drops."""
     disk = shutil.disk_usage(pgdata)
     if disk.free >= WAL_SEGMENT_SIZE:
         return False

@@ -27,7 +27,7 @@ PAUSE_FACTOR = 1.5
 
 
 async def connect(address: PageserverAddress, ttid: TenantTimelineId, token: str | None) -> pgclient.PgClient:
-    """To the page service. Raises OSError, NeonError."""
+    """Connect to the pageserver's page service. Raises OSError, NeonError."""
     options = f"-c neon.compute_mode=primary -c tenant_id={ttid.tenant_id} -c timeline_id={ttid.timeline_id}"
     parameters = {"application_name": "compute_ctl", "options": options, LAZY_XACT: "on", PACKED_STATISTICS: "on"}
     return await pgclient.connect(address.host, address.port, parameters=parameters, password=token, timeout=CONNECT_TIMEOUT_S)

@@ -51,7 +51,10 @@ def _databases(directory: Path) -> list[tuple[Path, int, int]]:
 
 
 def take_stock(pgdata: Path, clean: DBState = DBState.SHUTDOWNED) -> LocalForks | None:
-    """What the cache of a server has that has shut down; None when its state is another, or the files make no sense."""
+    """List the cached blocks of a server that has shut down.
+
+    Return None if the server is in another state, or its files are inconsistent.
+    """
     blocks: dict[tuple[int, int, int, int], int] = {}
     try:
         if ControlFile.parse((pgdata / CONTROL_FILE).read_bytes()).state != clean:
@@ -93,7 +96,7 @@ def park(pgdata: Path, cache: LocalForks, ttid: TenantTimelineId, final_lsn: Lsn
 
 
 def retire_parked(pgdata: Path) -> None:
-    """What a start has not adopted goes with the old data directories. Raises OSError."""
+    """Move the parked files that a start has not adopted to the old data directories, for deletion. Raises OSError."""
     if _place(pgdata).exists():
         _place(pgdata).rename(f"{pgdata}.trash.parked.{time.time_ns()}")
 

@@ -48,14 +48,18 @@ def running_at_start(pg_xact: Path, control: ControlFile, known: OpenTransaction
 
 
 def running_xids(pg_xact: Path, checkpoint: CheckPoint) -> list[int]:
-    """Those without an outcome in pg_xact, oldest first. Raises NeonError when there are too many, OSError."""
+    """Return the XIDs without an outcome in pg_xact, oldest first. Raises NeonError if there are too many, and OSError."""
     xids = _without_outcome(pg_xact, checkpoint)
     _refuse_above(RUNNING_MAX, xids)
     return xids.tolist()
 
 
 def _refuse_above(limit: int, xids: np.ndarray) -> None:
-    """Only in history that a release before 0.4.0 ingested: it has neither assignments nor the ends by a crash."""
+    """Raise NeonError if too many transactions may be open.
+
+    That happens only in history that a release before 0.4.0 ingested, which records neither XID assignments nor the ends by a
+    crash.
+    """
     if len(xids) > limit:
         raise NeonError(
             f"{NEEDS_PRIMARY}: more than {limit} transactions and subtransactions may be open there",

@@ -70,7 +70,7 @@ async def fetch_slot_wal(directory: DataDirectory, proposer: ProposerChild, keep
 
 
 def room_for_wal(directory: DataDirectory) -> int:
-    """How many bytes may be fetched."""
+    """Return how many bytes of WAL may be fetched onto this disk."""
     disk = shutil.disk_usage(directory.path)
     return disk.free - min(disk.total // 4, ROOM_BYTES)
 
@@ -109,7 +109,7 @@ def _remove_older(directory: DataDirectory, segments: Iterable[Path]) -> None:
 
 
 def _segments_kept(keep_size: str | None) -> int | None:
-    """How far behind the last segment a slot may be; None: as far as it likes (Postgres has -1 for that)."""
+    """Return how many segments a slot may lag behind the last one, or None for no limit (Postgres's -1)."""
     match = _SIZE.fullmatch((keep_size or "").strip())
     return int(match[1]) * _UNITS[match[2]] // WAL_SEGMENT_SIZE if match else None
 
@@ -151,7 +151,10 @@ def _restore_mapping(pgdata: Path, xid: int, main: bytes, start: Lsn) -> None:
 
 
 async def drop_former_proposer_slots(server: Server) -> None:
-    """Each walproposer makes a slot of its own. That of a predecessor would keep all WAL from then on, and use up the slots."""
+    """Drop the inactive slots of earlier walproposers.
+
+    Each walproposer makes its own, and old ones would retain all later WAL and use up the slots.
+    """
     query = (
         "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots"
         " WHERE starts_with(slot_name::text, 'wal_proposer_') AND NOT active"

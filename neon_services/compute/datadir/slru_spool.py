@@ -37,7 +37,7 @@ class SlruSpool(io.BytesIO):
         self._large: Path | None = None
 
     def write(self, data: bytes) -> int:  # type: ignore[override]
-        """Raises OSError, or ProtocolViolation for a stream that is no tar."""
+        """Take the next bytes of the basebackup. Raises OSError, or ProtocolViolation for a stream that is not a tar file."""
         passed = min(self._passing, len(data))
         self._passing -= self._pass(memoryview(data)[:passed])
         self._pending += memoryview(data)[passed:]
@@ -54,7 +54,7 @@ class SlruSpool(io.BytesIO):
         return len(content)
 
     def _take_member(self) -> int:
-        """How many of the pending bytes were dealt with."""
+        """Process the next tar member, and return how many of the pending bytes were consumed."""
         header = bytes(self._pending[:_BLOCK])
         try:
             member = tarfile.TarInfo.frombuf(header, "utf-8", "surrogateescape") if any(header) else tarfile.TarInfo()

@@ -16,7 +16,7 @@ _START_TIMEOUT_S = 120.0
 
 
 class JobNode(ComputeNode):
-    """It starts at once."""
+    """A job's private compute, which starts as soon as it is constructed."""
 
     def __init__(self, options: ComputeOptions, spec: ComputeSpec, name: str, settings: dict[str, str]) -> None:
         own = (Option(setting, SettingText(value)) for setting, value in settings.items())
@@ -45,7 +45,7 @@ class JobNode(ComputeNode):
         return self.server
 
     async def end(self, mode: str) -> int:
-        """Its exit code."""
+        """Stop the compute, and return its exit code."""
         self.request_stop(mode)
         code = await asyncio.shield(self.life)
         if (shared_memory := self.options.pgdata / "pg_dynshmem").is_symlink() and shared_memory.exists():

@@ -44,7 +44,7 @@ _OWN_ORIGINS = "SELECT external_id FROM pg_replication_origin_status WHERE exter
 
 
 class Objection(NeonError):
-    """These data cannot be upgraded as they are. The text is for the project's owner."""
+    """The data cannot be upgraded as they are. The message is for the project's owner."""
 
 
 class _Cluster:
@@ -53,7 +53,7 @@ class _Cluster:
 
 
 class PgUpgrade:
-    """In a directory that no other user can enter. The caller fills ``old.data``."""
+    """One run of pg_upgrade, in a directory that no other user can enter. The caller fills ``old.data``."""
 
     def __init__(self, work: Path, old_postgres: Path, new_postgres: Path) -> None:
         self._work, self._superuser = work, SUPERUSER
@@ -155,7 +155,7 @@ class PgUpgrade:
             raise Objection(f"{problem}:\n{report(output.read_text(errors='replace'), self._work)}")
 
     def stop_servers(self) -> None:
-        """After a failure: pg_ctl has detached them from this process."""
+        """Stop both servers after a failure, because pg_ctl has detached them from this process."""
         for cluster in (self.old, self.new):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError, ValueError):  # it does not run, or not yet
                 os.kill(abs(int((cluster.data / "postmaster.pid").read_text().partition("\n")[0])), signal.SIGQUIT)
@@ -200,7 +200,7 @@ def report(output: str, work: Path) -> str:
 
 
 def _end_of(path: Path) -> str:
-    """Of a log only the errors: the statements around them may have passwords."""
+    """Return a file's lines, but of a log only the last errors, because the statements around them may have passwords."""
     lines = path.read_text(errors="replace").splitlines()
     if path.suffix == ".log":
         lines = [line for line in lines if re.search(r"(ERROR|FATAL|PANIC|DETAIL|HINT|error):|from TOC entry", line)][-10:]

@@ -25,10 +25,10 @@ _PIECE_BYTES = 1 << 20
 
 
 class UpgradeJob:
-    """One run."""
+    """One run of the major upgrade job."""
 
     def __init__(self, spec: ComputeSpec, work: Path, old_postgres: Path, new_postgres: Path) -> None:
-        """Raises ConfigError."""
+        """Prepare the job. Raises ConfigError if the specification lacks the upgrade or a static LSN."""
         if spec.static_lsn is None or spec.upgrade is None:
             raise ConfigError('--upgrade-pgbin needs spec.upgrade, and spec.mode {"Static": "LSN"}')
         self._spec, self._target, self._work = spec, spec.upgrade, work

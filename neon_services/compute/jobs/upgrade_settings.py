@@ -27,7 +27,7 @@ _FIXED = {
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """In all databases of the old cluster."""
+    """The numbers of objects in all databases of the old cluster."""
 
     origins: int  #: the larger of origins with a position, and subscriptions
     relations: int = 0

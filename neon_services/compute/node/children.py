@@ -27,7 +27,7 @@ _READER_OF_WAL = re.compile(rf"postgres: (.*?: )??(archiver\b|walsender (?!{SUPE
 
 
 def _runs_on(pid: int, pgdata: Path) -> bool:
-    """Whether this is a living process of the server of this data directory, by what it is and where it runs."""
+    """Return whether the pid is a live Postgres process of this data directory, by its executable and working directory."""
     try:
         program = Path(f"/proc/{pid}/exe").readlink().name.removesuffix(" (deleted)")
         directory = Path(f"/proc/{pid}/cwd").stat()
@@ -48,7 +48,7 @@ def _orphan_pid(pgdata: Path) -> int | None:
 
 
 def end_backends(pgdata: Path) -> None:
-    """Of a postmaster that was killed. They notice that only when they wait, so a long query would run on."""
+    """Kill the backends of a killed postmaster. They notice its death only when they wait, so a long query would run on."""
     for pid in (int(path.name) for path in Path("/proc").iterdir() if path.name.isdecimal()):
         if _runs_on(pid, pgdata):
             with contextlib.suppress(ProcessLookupError):
@@ -76,7 +76,7 @@ def wake_children(postmaster: int) -> None:
 
 
 def written_bytes(postmaster: int) -> int:
-    """What the processes that it has now have written to files."""
+    """Return how many bytes the postmaster's current children have written to files."""
     counts = (re.search(r"^wchar: (\d+)", read_proc(pid, "io"), re.MULTILINE) for pid in children_of(postmaster))
     return sum(int(count[1]) for count in counts if count)
 

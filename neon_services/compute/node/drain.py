@@ -53,7 +53,10 @@ async def _loses_unlogged(pgdata: Path) -> bool:
 
 
 async def wait_for_removal(files: list[Path], timeout_s: float) -> None:
-    """Of files by which the library's cache worker takes orders. They only warm a cache, so a handover goes on without."""
+    """Wait until the library's cache worker has removed these request files.
+
+    They only warm a cache, so a handover continues after the timeout.
+    """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             while any(file.exists() for file in files):  # noqa: ASYNC110

@@ -46,7 +46,7 @@ def primary_conninfo(spec: ComputeSpec, first: str | None, system_id: int, base_
 
 
 async def connect_safekeeper(spec: ComputeSpec, address: str) -> pgclient.PgClient:
-    """Raises OSError, NeonError."""
+    """Open a replication connection to a safekeeper. Raises OSError, NeonError."""
     parameters = {"user": "no_user", "replication": "true", "application_name": "compute_ctl", "options": _options(spec)}
     host, port = parse_host_port(address, what="safekeeper")
     return await pgclient.connect(host, port, parameters=parameters, password=spec.storage_auth_token)
@@ -77,7 +77,7 @@ async def _ask_positions(spec: ComputeSpec, patience_s: float) -> dict[str, _Pos
 
 
 async def ask_commit_lsns(spec: ComputeSpec, patience_s: float = LOOK_EVERY_S) -> dict[str, Lsn]:
-    """By address, of the safekeepers that answer in time."""
+    """Return the commit LSN of each safekeeper that answers in time, by address."""
     return {address: found.commit_lsn for address, found in (await _ask_positions(spec, patience_s)).items()}
 
 
@@ -123,7 +123,7 @@ async def find_source(spec: ComputeSpec, lsn: Lsn) -> str:
 
 
 class Lag:
-    """What the replica has not replayed of the WAL that was committed at each look."""
+    """A replica's lag: the WAL that was committed at each poll and has not been replayed yet."""
 
     def __init__(self) -> None:
         self._behind: deque[tuple[float, Lsn]] = deque()  # when a commit_lsn was first seen
@@ -139,5 +139,5 @@ class Lag:
 
     @property
     def seconds(self) -> float:
-        """Since the oldest of that was seen."""
+        """Return the time since the oldest unreplayed commit LSN was first seen."""
         return time.monotonic() - self._behind[0][0] if self._behind else 0.0

@@ -23,7 +23,7 @@ _WAITS_FOR_CLIENTS = re.compile(r"ep_poll|do_epoll_wait|do_select|poll_schedule_
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """What a compute knows of itself."""
+    """The facts about a compute from which a hang is detected."""
 
     proposer_pid: int | None
     commit_lsn: int
@@ -54,7 +54,7 @@ async def _accepts(pid: int, socket: Path) -> bool:
 
 
 def _stuck_child(postmaster: int) -> str:
-    """For the message: the first process that is stopped, or waits for a device."""
+    """Describe for a message the postmaster's first child that is stopped or waits for a device, or return ""."""
     for child in children_of(postmaster):
         if state := re.search(r"(?m)^State:\s+[TtD] \((.*)\)", read_proc(child, "status")):
             return f"; its process {child} is in the state {state[1]!r}"

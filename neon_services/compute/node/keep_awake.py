@@ -32,7 +32,7 @@ WHERE deptype = 'e' AND extname = %s AND relname = %s AND relkind = 'r'
 
 
 class KeepAwake:
-    """One for the compute."""
+    """Tracks the reasons why a compute must not be suspended."""
 
     def __init__(self, status: ComputeStatus, activity: ActivityWatch, pgdata: Path) -> None:
         self._status, self._activity, self._pgdata = status, activity, pgdata
@@ -42,11 +42,11 @@ class KeepAwake:
 
     @property
     def reasons(self) -> list[Reason]:
-        """As of the last look."""
+        """Return the reasons to stay awake, as of the last check."""
         return known_reasons([*self._activity.reasons, *self._of_branch])
 
     async def watch(self, server: Server) -> None:
-        """On a primary, until cancelled. It looks at the branch once after each period of activity."""
+        """Examine a primary's branch once after each period of activity, until cancelled."""
         self._server = server
         before = examined = None
         while True:
@@ -57,7 +57,10 @@ class KeepAwake:
             before = used
 
     async def seal(self, idle_s: float) -> bool:
-        """Whether it has been idle for so long, and would lose nothing. If so, its sessions wait for the stop."""
+        """Return whether the compute has been idle for ``idle_s`` and would lose nothing.
+
+        If so, its sessions are held until the stop.
+        """
         if self._activity.reasons:
             return False
         await self._examine_branch()

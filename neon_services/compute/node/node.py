@@ -94,7 +94,7 @@ class ComputeOptions:
 
 @dataclass(frozen=True, slots=True)
 class StopRequest:
-    """Somebody wants the compute to end: by signal, or by ``POST /terminate``."""
+    """A request to stop the compute, by a signal or by ``POST /terminate``."""
 
     mode: str  # "fast" or "immediate"
     by_http: bool
@@ -110,7 +110,7 @@ def _log_failure(task: "asyncio.Task[None]") -> None:
 
 
 class ComputeNode:
-    """One compute, started once."""
+    """One compute, which is started only once."""
 
     def __init__(self, options: ComputeOptions, spec: ComputeSpec) -> None:
         if os.geteuid() == 0:
@@ -164,7 +164,7 @@ class ComputeNode:
 
     @property
     def server(self) -> Server:
-        """Where its Postgres listens, once that is configured."""
+        """Return where the compute's Postgres listens. Postgres must be configured already."""
         assert self.settings is not None
         return Server(self.settings.socket_directory, self.settings.port, self.pg_version // 10000)
 
@@ -173,7 +173,7 @@ class ComputeNode:
         return (self.directory and self.directory.stand_in) or SUPERUSER
 
     def figures(self) -> dict[str, float]:
-        """For the metrics of its host."""
+        """Return the compute's figures for the metrics of its host."""
         if self.status.current is not Status.RUNNING:
             return {}
         cache = self.cache_state()
@@ -185,11 +185,11 @@ class ComputeNode:
         return {**pages, **self.activity.figures, "sent_bytes": cache.sent_bytes, "pooler_failed": int(self.pooler.has_failed)}
 
     def outcomes(self) -> dict[int, Outcome]:
-        """How the catalog changes of the specification have ended, as far as they have."""
+        """Return the outcomes of those catalog changes of the specification that have ended."""
         return {} if self._changes is None else self._changes.outcomes(self.spec.catalog_changes)
 
     async def prepare_handover(self) -> None:
-        """While clients still work. Raises NeonError."""
+        """Save the list of hot pages if sessions are kept, and checkpoint, while clients still work. Raises NeonError."""
         if self.spec.keep_sessions and not self.spec.is_read_only:
             (request := self.options.pgdata / f"{HOT_PAGES}.wanted").touch()
             await wait_for_removal([request], _HOT_LIST_S)
@@ -606,7 +606,7 @@ class ComputeNode:
         self._watches.disk()
 
     def cache_state(self) -> CacheState:
-        """Raises OSError before there is a data directory."""
+        """Read the state of the local cache. Raises OSError before there is a data directory."""
         return read_cache_state(self.options.pgdata / MAP_FILE)
 
     def _progress(self) -> Progress:

@@ -51,7 +51,7 @@ _AUTH_QUERY = (
 
 
 class Pooler:
-    """One for the compute."""
+    """The PgBouncer process of one compute."""
 
     def __init__(self, pgdata: Path, port: int | None) -> None:
         self._pgdata, self._port = pgdata, port
@@ -67,7 +67,7 @@ class Pooler:
         self.has_failed = False  #: at its last start
 
     async def start(self, server: Server) -> int:
-        """Have it run; its port. Raises NoPooler."""
+        """Start PgBouncer unless it runs, and return the port for pooled clients. Raises NoPooler."""
         async with self._lock:
             if self._port is None or self._is_closed:
                 raise NoPooler("the compute is stopping" if self._is_closed else "compute_ctl runs without --pooler-port")
@@ -154,7 +154,7 @@ class Pooler:
             self._kill()
 
     async def _ask(self, server: Server, query: str, *parameters: str | list[str]) -> list[str]:
-        """In one session that stays: each new one would count as use of the compute."""
+        """Run a query in one lasting session, because each new session would count as use of the compute."""
         if self._session is not None:
             with contextlib.suppress(psycopg.OperationalError):  # it was terminated: a new one tries again
                 return await column(self._session, query, *parameters)

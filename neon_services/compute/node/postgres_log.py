@@ -39,5 +39,5 @@ class PostgresLog:
         self._thread.join(0.5)
 
     def reason(self) -> str:
-        """What the server has complained of last; "" when nothing."""
+        """Return the server's last complaints, or ""."""
         return complaints(self._tail.decode(errors="replace"))

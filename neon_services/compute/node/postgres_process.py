@@ -41,7 +41,7 @@ def server_version(binary: str) -> int:
 
 
 class PostgresProcess:
-    """One run of the server."""
+    """One run of the Postgres server."""
 
     def __init__(self, binary: str, pgdata: Path, on_stale_plan: Callable[[], object] = lambda: None) -> None:
         self._on_stale_plan = on_stale_plan
@@ -85,7 +85,7 @@ class PostgresProcess:
         self.ended.set_result(code)
 
     def start_failure(self) -> NeonError:
-        """For a server that has ended while it started."""
+        """Return the error for a server that exited during its start."""
         assert self._log is not None
         if reason := self._log.reason():
             return NeonError(f"{CANNOT_START}: {reason}", code=ErrorCode.POSTGRES_CANNOT_START)
@@ -93,7 +93,7 @@ class PostgresProcess:
 
     @property
     def running(self) -> bool:
-        """Whether it has been started and has not ended."""
+        """Return whether Postgres has been started and has not exited."""
         return self._process is not None and not self.ended.done()
 
     async def wait_ready(self) -> None:
@@ -109,12 +109,12 @@ class PostgresProcess:
 
     @property
     def pid(self) -> int:
-        """Of the postmaster."""
+        """Return the postmaster's pid."""
         assert self._process is not None
         return self._process.pid
 
     def kill(self) -> None:
-        """For one that takes no other signal."""
+        """Send SIGKILL, for a server that reacts to no other signal."""
         self._signal(signal.SIGKILL)
 
     def reload(self) -> None:

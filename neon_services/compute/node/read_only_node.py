@@ -40,7 +40,7 @@ _POSITIONS = "SELECT unnest(ARRAY[l, greatest(pg_last_wal_receive_lsn(), l)])::t
 
 
 class ReadOnlyNode(ComputeNode):
-    """One hot standby, started once."""
+    """One hot standby, which is started only once."""
 
     def __init__(self, options: ComputeOptions, spec: ComputeSpec) -> None:
         super().__init__(options, spec)
@@ -51,11 +51,11 @@ class ReadOnlyNode(ComputeNode):
 
     @property
     def server(self) -> Server:
-        """It cannot create cloud_admin."""
+        """Return the server with the data's first superuser, because a read-only compute cannot create cloud_admin."""
         return replace(super().server, superuser=self._first_superuser)
 
     def figures(self) -> dict[str, float]:
-        """With the lag of a replica."""
+        """Return the compute's figures, including the lag if it is a replica."""
         lag = {"replica_lag_bytes": self._lag.bytes, "replica_lag_seconds": self._lag.seconds}
         return super().figures() | (lag if self.spec.is_replica else {})
 
@@ -113,13 +113,13 @@ class ReadOnlyNode(ComputeNode):
             self._write_file(_VERIFIERS_FILE, "".join(f"{name}\0{verifier}\0" for name, verifier in spec.verifiers.items()))
 
     async def _change_safekeepers(self, spec: ComputeSpec) -> None:
-        """They are among its settings."""
+        """Do nothing: a read-only compute has no walproposer, and gets its safekeepers through its Postgres settings."""
 
     async def _apply_spec(self, spec: ComputeSpec) -> None:
         """Roles and databases come from the primary."""
 
     async def _keep_local_state(self, cache: object = None) -> None:
-        """It has none."""
+        """Do nothing: a read-only compute has no local state to write to the WAL."""
 
     async def _stop_in_order(self, request: StopRequest) -> int:
         notify_systemd("STOPPING=1")

@@ -47,7 +47,7 @@ async def _wait_for_replay(session: Session, end: Lsn) -> Lsn:
 
 
 class StandbyNode(ReadOnlyNode):
-    """One standby, started once and promoted at most once."""
+    """One standby, which is started once and promoted at most once."""
 
     def __init__(self, options: ComputeOptions, spec: ComputeSpec) -> None:
         super().__init__(options, spec)

@@ -26,7 +26,7 @@ _DIFFERENCE_PERIOD_S = 2.0
 
 
 class Watches:
-    """Each watch runs until ``cancel``, and is restarted when it fails."""
+    """The watches of a compute. Each runs until ``cancel``, and is restarted when it fails."""
 
     def __init__(self, pgdata: Path, fail: Callable[[str], object], stop: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """``fail`` records why the compute ends; ``stop`` stops Postgres at once."""

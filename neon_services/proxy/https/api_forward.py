@@ -65,7 +65,7 @@ class ApiPassing:
         await self._session.close()
 
     async def pass_on(self, request: web.Request, prefix: str = "") -> web.Response:
-        """Any request below /api/v2, or with a prefix one for a file of the console."""
+        """Forward a request below /api/v2, or with a ``prefix`` a request for a file of the console."""
         asked = request.rel_url  # without the host, which a client may write in front of the path
         if not {".", ".."}.isdisjoint(asked.path.split("/")):  # "/api/v2/../..": somebody on the way would resolve it
             return _failure(400, f"{asked.path}: a path may not contain '.' or '..' segments", "client")

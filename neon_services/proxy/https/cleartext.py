@@ -64,7 +64,10 @@ async def begin_session(
 
 
 async def log_in_as_asked(compute: Compute, startup: Startup, password: str | Keys) -> SqlSession:
-    """Raises Refusal, or OSError when the compute cannot be reached."""
+    """Log in with a client's startup parameters and password.
+
+    Raises Refusal, or OSError if the compute cannot be reached.
+    """
     asked = startup.plain.parameters
     parameters = {name.decode("utf-8", "replace"): value.decode("utf-8", "replace") for name, value in asked.items()}
     parameters.setdefault("database", parameters.get("user", ""))
@@ -78,5 +81,5 @@ async def log_in_as_asked(compute: Compute, startup: Startup, password: str | Ke
 
 
 def greeting(session: SqlSession) -> bytes:
-    """What the client is told when it is in."""
+    """Return the messages that a client gets after a successful login."""
     return pgwire.AUTHENTICATION_OK + session.greeting + pgwire.READY_FOR_QUERY

@@ -28,7 +28,7 @@ class LargeBodies:
 
 
 class Turn(ExitStack):
-    """One request's, from ``take`` to the end of the block."""
+    """One request's permission to have a large body, held from ``take`` to the end of the block."""
 
     def __init__(self, bodies: LargeBodies, endpoint: str) -> None:
         super().__init__()
@@ -36,7 +36,7 @@ class Turn(ExitStack):
         self.is_taken = False
 
     async def take(self) -> None:
-        """Raises NoTurn."""
+        """Wait for the permission unless the request has it already. Raises NoTurn."""
         if self.is_taken:
             return
         try:

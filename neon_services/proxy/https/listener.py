@@ -37,7 +37,10 @@ def make_runner(
     """The application, ready to listen. Its handlers are cancelled when their client leaves."""
 
     async def ready(_: web.Request) -> web.Response:
-        """For load balancers, which reach no other port. The reason is not for the public."""
+        """Report readiness to load balancers, which reach no other port.
+
+        The reason is withheld, because this port is public.
+        """
         if drain is not None and drain.has_begun:  # after a 404, HAProxy sends no new client but keeps the sessions
             return web.Response(status=404)
         return web.Response(status=503 if why_not_ready() else 200)

@@ -23,7 +23,7 @@ class Metered(Protocol):
 
 
 class EarlyBytes:
-    """One client until its login."""
+    """Counts and throttles the bytes of one client until its login."""
 
     def __init__(self, request: web.Request, large: asyncio.Semaphore) -> None:
         self._http = request.protocol
@@ -47,7 +47,7 @@ class EarlyBytes:
         self._http.resume_reading()
 
     def end(self) -> None:
-        """It has logged in, or it leaves."""
+        """Stop throttling, because the client has logged in or is leaving."""
         if self._connection is not None:
             self._connection.heard = None
             self._connection = None

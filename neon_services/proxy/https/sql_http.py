@@ -83,7 +83,7 @@ class BadRequest(NeonError):
 
 
 def read_url(connection_string: str | None) -> tuple[urllib.parse.SplitResult, Options]:
-    """Raises BadRequest."""
+    """Parse and validate the request's connection string. Raises BadRequest."""
     if not connection_string:
         raise BadRequest(f"missing header {_CONNECTION}")
     try:
@@ -99,7 +99,7 @@ def read_url(connection_string: str | None) -> tuple[urllib.parse.SplitResult, O
 
 
 def login_at(target: Target | None, url: urllib.parse.SplitResult, options: Options) -> Login:
-    """Raises BadRequest or Refusal."""
+    """Return the login that the connection string asks for. Raises BadRequest or Refusal."""
     if target is None:
         raise refusals.no_endpoint()
     user = urllib.parse.unquote(url.username or "")
@@ -247,7 +247,10 @@ class SqlOverHttp:
 
 
 async def _read_body(request: web.Request, turn: Turn) -> Any:
-    """Raises BadRequest, NoTurn or HTTPRequestEntityTooLarge."""
+    """Read and parse the request's body, taking a turn if it is large.
+
+    Raises BadRequest, NoTurn or HTTPRequestEntityTooLarge.
+    """
     content = bytearray()
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S) as timeout:
@@ -271,7 +274,7 @@ async def _read_body(request: web.Request, turn: Turn) -> Any:
 
 
 async def _send(request: web.Request, parts: list[bytes], headers: dict[str, str]) -> web.StreamResponse:
-    """While the request has its turn, which a slow client must not keep."""
+    """Send a large answer within a time limit, because a slow client must not keep the request's turn."""
     response = web.StreamResponse(headers=headers)
     response.content_length = sum(map(len, parts))
     try:
@@ -307,7 +310,10 @@ async def _transaction(
     turn: Turn,
     encode: Callable[[list[Result]], Awaitable[list[bytes]]],
 ) -> list[bytes]:
-    """All or nothing. It commits only when the answer is ready, so that an error never hides a commit."""
+    """Run the statements in one transaction.
+
+    It commits only when the answer is ready, so that an error never hides a commit.
+    """
     try:
         parts = await encode((await session.execute([(opening, []), *statements], turn))[1:])
         try:

@@ -28,7 +28,7 @@ RESET_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """Who wants a session, and where. The password is in no text of it."""
+    """The target and credentials of a requested session. The password is left out of its repr."""
 
     target: Target
     user: str
@@ -47,7 +47,7 @@ class _Pooled:
 
 
 class SqlPool:
-    """All such sessions of this proxy."""
+    """This proxy's pool of sessions for SQL over HTTP."""
 
     def __init__(self, computes: Computes) -> None:
         self.computes = computes

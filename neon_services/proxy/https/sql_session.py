@@ -57,7 +57,7 @@ class Column:
 
 @dataclass(slots=True)
 class Result:
-    """What one statement has answered."""
+    """The result of one statement."""
 
     columns: list[Column] = field(default_factory=list)
     rows: list[bytes] = field(default_factory=list)  #: bodies of DataRow messages
@@ -66,7 +66,7 @@ class Result:
 
 @dataclass(slots=True)
 class _Answer:
-    """What is being received."""
+    """An answer that is still being received."""
 
     done: "asyncio.Future[None]"
     results: list[Result]
@@ -86,7 +86,7 @@ class StatementFailed(NeonError):
 
 
 class SqlSession(pgclient.PgClient):
-    """One session. Make it with ``log_in``."""
+    """One session with a compute. Create it with ``log_in``."""
 
     def __init__(self, compute: Compute) -> None:
         super().__init__(_BUFFER_BYTES)
@@ -103,7 +103,7 @@ class SqlSession(pgclient.PgClient):
 
     @property
     def has_large_buffer(self) -> bool:
-        """Neither the receive buffer nor that of TLS shrinks again."""
+        """Return whether the receive buffer or the TLS buffer has grown large. Neither shrinks again."""
         return self._has_sent_much or len(self._buffer) > SMALL_BYTES
 
     # -- receiving
@@ -254,7 +254,7 @@ class SqlSession(pgclient.PgClient):
         return answer.results
 
     async def _cancel(self) -> None:
-        """Nobody waits for the answer any more: let the compute not work for it."""
+        """Cancel the running statement, because no client waits for its answer any more."""
         packet = struct.pack("!ii", len(self._key) + 8, pgwire.CANCEL_REQUEST) + self._key
         try:
             await send_cancel(self.compute.host, self.compute.port, packet)

@@ -32,14 +32,14 @@ _READY_AND_IDLE = pgwire.message(b"Z", b"I")
 
 
 class _Frames:
-    """What a client sends, without the borders of its frames."""
+    """The bytes that a client sends, without the boundaries of its frames."""
 
     def __init__(self, socket: web.WebSocketResponse) -> None:
         self._socket = socket
         self._received = b""
 
     async def next(self) -> bytes:
-        """What has come; nothing at the end. Raises ProtocolViolation."""
+        """Return the next received bytes, or b"" at the end. Raises ProtocolViolation."""
         if self._received:
             received, self._received = self._received, b""
             return received
@@ -81,7 +81,7 @@ class PostgresOverWebSocket:
         self._large = asyncio.Semaphore(LARGE_AT_ONCE)
 
     async def serve(self, request: web.Request) -> web.WebSocketResponse:
-        """One client, from its request to its end."""
+        """Serve one client, from its HTTP request to the end of its session."""
         socket = web.WebSocketResponse(max_msg_size=MAX_FRAME_BYTES, compress=False)
         await socket.prepare(request)
         if request.transport is not None:  # pings would go unanswered while the compute is slow to take what has come
@@ -103,7 +103,10 @@ class PostgresOverWebSocket:
         return socket
 
     def _host(self, request: web.Request) -> str | None:
-        """With a fixed ``wsProxy``, the serverless driver puts the database's host and port into ``address``."""
+        """Return the host name that selects the endpoint.
+
+        With a fixed ``wsProxy``, the serverless driver puts the database's host and port into ``address``.
+        """
         if endpoint_of_host(request.url.host, self._zone) is not None:
             return request.url.host
         return request.query.get("address", "").partition(":")[0] or request.url.host
@@ -148,7 +151,7 @@ class PostgresOverWebSocket:
 
 
 async def _copy(socket: web.WebSocketResponse, frames: _Frames, session: SqlSession, drain: Drain) -> None:
-    """Both ways, until one side ends. Whoever is slow is waited for."""
+    """Copy bytes in both directions, with backpressure, until one side ends."""
     assert session.transport is not None
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader(_CHUNK_BYTES)

@@ -41,9 +41,10 @@ class Backend:
 
     @classmethod
     async def connect(cls, compute: Compute, packet: bytes, link: Link | None = None, seen: bytes | None = None) -> "Backend":
-        """Raises OSError if the compute does not answer. ``seen``: the certificate that a client binds its password to.
+        """Connect to a compute and send the startup packet. Raises OSError if the compute does not answer.
 
-        A compute with another one would refuse that password, but asks for no binding in the clear.
+        ``seen`` is the certificate that a client binds its password to. A compute with another certificate would refuse that
+        password, but asks for no binding in the clear.
         """
         link = link or await open_link(replace(compute, direct_port=None))
         with ExitStack() as on_failure:
@@ -61,7 +62,7 @@ class Backend:
         return backend
 
     async def next_message(self) -> tuple[bytes, bytes]:
-        """Raises ConnectionError, ProtocolViolation."""
+        """Return the tag and body of the next message of the login. Raises ConnectionError, ProtocolViolation."""
         while True:
             tag, body = self._unread.pop() if self._unread else await self.channel.read_message()
             self._room -= len(body) + 64
@@ -76,7 +77,10 @@ class Backend:
             self.secret = body.decode("latin-1")
 
     async def read_until(self, *tags: bytes) -> tuple[bytes, bytes]:
-        """Raises Refusal with Postgres's error, or ConnectionError if another attempt may succeed."""
+        """Return the next message with one of these tags.
+
+        Raises Refusal with Postgres's error, or ConnectionError if another attempt may succeed.
+        """
         while (message := await self.next_message())[0] not in tags:
             if message[0] == b"E":
                 error = pgwire.parse_error_response(message[1])
@@ -115,7 +119,7 @@ class Backend:
 
     @property
     def greeting(self) -> bytes:
-        """For a client that the proxy has logged in."""
+        """Return the messages for a client that the proxy itself has logged in."""
         return pgwire.AUTHENTICATION_OK + b"".join(self.statuses.values()) + pgwire.message(b"K", self.key)
 
 
@@ -128,7 +132,7 @@ def is_private(compute: Compute, *, network_is_encrypted: bool) -> bool:
 
 
 async def log_in(compute: Compute, packet: bytes, credential: Credential, *, in_clear: bool = False) -> Backend:
-    """Raises Refusal, or OSError if another attempt may succeed."""
+    """Log in at a compute with a client's credential. Raises Refusal, or OSError if another attempt may succeed."""
     authentication = Authentication(credential, f"{compute.host}:{compute.port}")
     try:
         with ExitStack() as on_failure:

@@ -54,7 +54,7 @@ def _context(tls: ServerTls | None, pem: tuple[bytes, bytes] | None) -> _Context
 
 
 class Channel:
-    """It owns the socket. One task uses it, and closes it when the relay does not have it."""
+    """A connection that owns its socket. One task uses the channel, and closes it while the relay does not have it."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._library = _library()
@@ -66,7 +66,7 @@ class Channel:
             raise MemoryError("no memory for a connection")
 
     async def start_tls(self, tls: ServerTls | None) -> None:
-        """As the server with this certificate, or else as a client. Raises ConnectionError."""
+        """Do the TLS handshake: as the server with this certificate, or without one as a client. Raises ConnectionError."""
         if not self._library.channel_start_tls(self.pointer, _context(tls, tls.key_and_chain if tls else None).pointer):
             raise MemoryError("no memory for TLS")
         while (step := self._library.channel_handshake(self.pointer)) != _DONE:
@@ -83,7 +83,7 @@ class Channel:
         return bool(self._library.channel_peer_has(self.pointer, certificate, len(certificate)))
 
     def write(self, data: bytes) -> None:
-        """What the socket does not take at once goes out before the next read, or in the relay."""
+        """Send data. What the socket does not take at once goes out before the next read, or in the relay."""
         if not self._library.channel_write(self.pointer, data, len(data)):
             raise MemoryError("no memory for a message")
 

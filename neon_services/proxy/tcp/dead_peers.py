@@ -20,7 +20,7 @@ _REPEATS_AT = 2  # tcpi_retransmits: an acknowledgement sets it to 0
 
 @dataclass(frozen=True, eq=False)
 class Session:
-    """What is looked at."""
+    """A session whose connection to its compute is watched."""
 
     compute: socket.socket
     is_closed: Callable[[], bool]  #: whether the socket is, and its number perhaps somebody else's
@@ -28,7 +28,7 @@ class Session:
 
 
 class LostHosts:
-    """All sessions."""
+    """Watches all sessions, and ends those whose compute no longer acknowledges packets."""
 
     def __init__(self) -> None:
         self.sessions: set[Session] = set()

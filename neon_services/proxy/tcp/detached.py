@@ -38,7 +38,10 @@ class DetachedSessions:
             self._arrived.set()
 
     async def until_running(self, endpoint: str, timeline: str, *, is_new: bool) -> Compute:
-        """Raises Refusal if the session can never resume. For a new one, the control plane is asked at once."""
+        """Wait until the endpoint runs, and return its address.
+
+        Raises Refusal if the session can never resume. For a new session, the control plane is asked at once.
+        """
         origin, found = (endpoint, timeline), asyncio.get_running_loop().create_future()
         self._waiting.setdefault(origin, set()).add(found)
         self._of_endpoint[endpoint] += 1
@@ -60,7 +63,7 @@ class DetachedSessions:
             found.set_exception(refusal)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Ask the control plane about the endpoints of waiting sessions, in batches, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._arrived.wait(), _PERIOD_S)

@@ -86,7 +86,7 @@ def resume_packet(startup: Startup) -> bytes:
 
 
 class ResumeOrder:
-    """Of the sessions that resume at once, one goes first.
+    """Lets one session go first among those that resume at the same time.
 
     Otherwise each would try the old address, and each backend would build the relation cache that the first one saves.
     """
@@ -123,7 +123,7 @@ class KeptSession:
     detached: DetachedSessions
 
     async def run(self, backend: Backend, relay: Relay) -> None:
-        """Until the session ends."""
+        """Serve the session, across its backends, until it ends."""
         if not (kept := _library().kept_new()):
             raise MemoryError("no memory for a session")
         last_message = b""
@@ -192,7 +192,7 @@ class KeptSession:
             return b"X"
 
     async def _resume_when_running(self, timeline: str, snapshot: memoryview, detached_at: float, *, wakes: bool) -> Backend:
-        """Raises Refusal, whose kind is the reason.
+        """Resume the session once its endpoint runs. Raises Refusal, whose kind is the reason.
 
         A backend that crashes has not checked its login. Only a new one can show that the session is dead, so one session
         wakes the endpoint, as a pool without kept sessions would by connecting again.
@@ -250,7 +250,7 @@ def _reasons() -> Iterator[None]:
 
 
 def _snapshot(kept: int) -> memoryview:
-    """It is the relay's own copy, which changes only while a backend is attached."""
+    """Return a view of the relay's own snapshot of the session, which changes only while a backend is attached."""
     length = c_size_t()
     address = _library().kept_snapshot(kept, ctypes.byref(length))
     return memoryview((ctypes.c_char * length.value).from_address(address) if address else b"")
@@ -264,6 +264,6 @@ def _read_origin(snapshot: memoryview) -> tuple[str, float | None]:
 
 
 def _resume_request(key: bytes, snapshot: memoryview, idle_s: float) -> bytes:
-    """As ``resume()`` in postgres_ext/neon/sessions/connection.c reads it."""
+    """Encode the request that ``resume()`` in postgres_ext/neon/sessions/connection.c reads."""
     state = struct.pack("!qH", int(idle_s * 1000), len(key)) + key + bytes(snapshot)
     return b"".join(pgwire.message(*each) for each in ((b"P", bytes(4)), (b"d", state), (b"C", b"S\0"), (b"S", b"")))

@@ -153,7 +153,7 @@ class PostgresFront:
         held.close()
 
     async def _bring(self, client: socket.socket, address: str, held: ExitStack) -> None:
-        """Until its session has ended."""
+        """Connect a client to its endpoint, and return when its session has ended."""
         client.setblocking(False)
         keep_alive(client)
         async with asyncio.timeout(self._timeout_s):
@@ -193,7 +193,10 @@ class PostgresFront:
             await channel.say_last(_error(error))
 
     async def _admit(self, client: socket.socket, address: str, held: ExitStack) -> Refusal | None:
-        """Raises Refusal, or returns it for a client beyond its limits, which may still cancel its statements."""
+        """Count a client against its limits.
+
+        Beyond them, raise Refusal, or return it for a client that may still cancel its statements.
+        """
         try:
             held.callback(self._computes.admit_client(address))
         except Refusal as error:
@@ -207,7 +210,7 @@ class PostgresFront:
         return None
 
     async def _negotiate(self, client: socket.socket, address: str) -> Literal["direct", "requested", "cleartext"] | None:
-        """How the client comes to TLS, if at all; None when it wanted something else, which is done."""
+        """Return how the client starts TLS, if at all, or None if it had another request, which has been handled."""
         loop = asyncio.get_running_loop()
         while (first := await peek(client, 8))[0] != _TLS_HANDSHAKE:
             length, code = struct.unpack("!ii", first)
@@ -278,7 +281,10 @@ class PostgresFront:
         await self._serve_session(client, backend, target, startup, credential)
 
     async def _serve_pooled(self, client: _Client, target: Target, startup: Startup) -> bool:
-        """False for a role with an MD5 password. Each step of the login waits for a failover to end."""
+        """Serve a client through the pooler, or return False for a role with an MD5 password.
+
+        Each step of the login waits for a failover to end.
+        """
         reach = partial(self._computes.reach_again, target, client.address)
         if (verifier := await reach(partial(self._computes.verifier, role=startup.role))) is None:
             return False
@@ -293,7 +299,10 @@ class PostgresFront:
         return True
 
     async def _log_in(self, compute: Compute, packet: bytes, credential: Credential) -> Backend:
-        """Without TLS where that adds nothing: its handshakes would be a third of the work when many sessions resume."""
+        """Log in at the compute, without TLS where that adds nothing.
+
+        The handshakes would be a third of the work when many sessions resume.
+        """
         return await log_in(compute, packet, credential, in_clear=self._is_private(compute))
 
     async def _serve_by_password(self, client: _Client, startup: Startup) -> None:
@@ -346,7 +355,7 @@ class PostgresFront:
 
 
 async def _peek_host(client: socket.socket) -> tuple[int, str | None]:
-    """How long the ClientHello is that waits in the socket, and which host it names."""
+    """Return the length of the ClientHello that waits in the socket, and the host that it names."""
     seen = b""
     while isinstance(hello := read_hello(seen), int):
         seen = await peek(client, hello)

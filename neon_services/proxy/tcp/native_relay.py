@@ -32,7 +32,7 @@ _library = bind_native(
 
 
 class _Copier:
-    """One thread. ``on_end`` is called with the number of each session that it is done with."""
+    """One relay thread. ``on_end`` is called with the number of each session that the thread has finished."""
 
     def __init__(self, linger_s: float, on_end: Callable[[int], None]) -> None:
         self._library, self._on_end = _library(), on_end
@@ -107,7 +107,7 @@ class Copying:
         return functools.partial(self._shut_down, number)
 
     def close_idle(self, quiet_s: float) -> None:
-        """From now on, end each session that has been idle between two transactions for so long."""
+        """End from now on each session that has been idle between two transactions for ``quiet_s``."""
         for copier in self._copiers:
             self._library.copier_close_idle(copier.pointer, int(quiet_s * 1000))
 

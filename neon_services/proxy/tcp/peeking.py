@@ -12,7 +12,10 @@ from neon_services.proxy.sockets import until_ready
 
 
 async def peek(client: socket.socket, at_least: int) -> bytes:
-    """What is there, once it is so much. Raises ConnectionResetError when the client ends before that."""
+    """Wait for ``at_least`` bytes, and return them without consuming them.
+
+    Raises ConnectionResetError if the client ends before that.
+    """
     with _wake_at(client, at_least):
         try:
             seen = client.recv(at_least, socket.MSG_PEEK)

@@ -48,7 +48,7 @@ def with_certificate(startup: Startup, certificate: bytes) -> Startup:
 
 
 async def authenticate(client: Channel | Opening, role: str, verifier: Verifier, binding: bytes | None) -> Keys:
-    """Everything up to AuthenticationOk. Raises Refusal, ConnectionResetError."""
+    """Run the SCRAM exchange up to AuthenticationOk, and return the client's keys. Raises Refusal, ConnectionResetError."""
 
     def say(code: int, content: bytes) -> None:
         client.write(pgwire.message(b"R", struct.pack("!i", code) + content))

@@ -24,7 +24,7 @@ _OWNED = PLAIN_OWNED | {
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One object, or its comment or privileges."""
+    """An archive's entry for one object, or for an object's comment or privileges."""
 
     id: int
     oid: int

@@ -42,7 +42,7 @@ class CopyRefused(NeonError):
 
 
 def condition_name(sqlstate: str | None) -> str:
-    """All that may be told of an error whose message can quote a row."""
+    """Return an error's condition name, which is all that may be shown because its message can quote a row."""
     try:
         return f"{psycopg.errors.lookup(sqlstate or '').__name__} (SQLSTATE {sqlstate})"
     except KeyError:
@@ -51,7 +51,10 @@ def condition_name(sqlstate: str | None) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Clients:
-    """Of one server. ``role`` logs in by itself: a superuser's session could take SET ROLE back."""
+    """The sessions and client programs of one server.
+
+    ``role`` logs in by itself, because a superuser's session could undo SET ROLE.
+    """
 
     server: Server
     programs: Path
@@ -60,18 +63,21 @@ class Clients:
     _password: str = field(default_factory=secrets.token_hex, repr=False)
 
     async def create_role(self, admin: Session) -> None:
-        """It can do less than an owner."""
+        """Create the temporary role, which has fewer rights than an owner."""
         await ensure_privileges(admin, self.privileged_role)
         statement = "CREATE ROLE {0} LOGIN BYPASSRLS PASSWORD {1} IN ROLE {2}; ALTER ROLE {0} SET log_min_messages = panic"
         await execute(admin, statement, self.role, sql.Literal(self._password), self.privileged_role)
 
     async def read_settings(self, database: str) -> list[str]:
-        """Those of the database, as name=value: rules, checks, index expressions and materialized views can depend on them."""
+        """Return the database's settings as name=value.
+
+        Rules, checks, index expressions and materialized views can depend on them.
+        """
         async with await self.server.connect(database) as admin:
             return await column(admin, _SETTINGS)
 
     async def give_settings(self, admin: Session, settings: Sequence[str]) -> None:
-        """To the temporary role, in the session's database. They go with the role."""
+        """Give the settings to the temporary role in the session's database. They are dropped with the role."""
         if settings:
             await admin.execute(_GIVE_SETTINGS, (self.role, list(settings)))
 

@@ -22,7 +22,10 @@ _IS_COPIED = "datname <> 'template0' AND datconnlimit <> -2"
 async def copy_cluster(
     source: Clients, target: Clients, rules: Sequence[Rule] | None, approved_columns: str | None = None
 ) -> str | None:
-    """Without ``rules``, no rows. Returns ``Rows.covered_columns``. Raises CopyRefused, psycopg.Error."""
+    """Copy the roles and schemas, and with ``rules`` the masked rows.
+
+    Returns ``Rows.covered_columns``. Raises CopyRefused, psycopg.Error.
+    """
     rows = None if rules is None else Rows(source, target, rules, approved_columns)
     async with await source.server.connect() as admin:
         opening = f"UPDATE pg_database SET datallowconn = true WHERE {_IS_COPIED} AND NOT datallowconn RETURNING datname"

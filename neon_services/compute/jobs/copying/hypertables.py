@@ -38,7 +38,7 @@ FROM {_OF_USERS} JOIN (
 
 @dataclass(frozen=True, slots=True)
 class Hypertables:
-    """Of one database. Their names are quoted as pg_dump does it."""
+    """The hypertables of one database. Their names are quoted as pg_dump quotes them."""
 
     dimensions: list[tuple[str, str]] = field(default_factory=list)  #: a hypertable, and SQL that gives it its next dimension
     chunks: frozenset[int] = frozenset()

@@ -33,7 +33,7 @@ LEFT JOIN pg_depend ON (classid, objid, deptype) = (p.tableoid, p.oid, 'e') WHER
 
 
 async def read_superuser_routines(admin: Session) -> set[int]:
-    """Only a superuser can create them, and to parse their definitions runs no code of a user."""
+    """Return the OIDs of the routines that only a superuser can create. Parsing their definitions runs no user code."""
     return set(await column(admin, _OF_SUPERUSER))
 
 

@@ -86,7 +86,7 @@ async def columns_of(server: Server, database: str) -> list[Column]:
 
 
 class Rows:
-    """Those of all databases, with one key."""
+    """Masks and copies the rows of all databases, with one masking key."""
 
     def __init__(self, source: Clients, target: Clients, rules: Sequence[Rule], approved_columns: str | None = None) -> None:
         #: Digests of the columns that the wildcards may keep: those that were approved, or else those that exist now.

@@ -42,12 +42,12 @@ def _digest(path: Path) -> str:
 
 
 def digests(columns: Iterable[Column]) -> str:
-    """For the control plane's log, which would take ten times as much for the names."""
+    """Return the columns' digests for the control log, in which their names would take ten times the space."""
     return " ".join(sorted({column.digest(column.path) for column in columns if not column.inherits.keys() - {column.path}}))
 
 
 def assign_rules(rules: Sequence[Rule], columns: Sequence[Column], approved_columns: str | None = None) -> dict[Path, Rule]:
-    """For the columns whose values are copied. Raises CopyRefused."""
+    """Return the masking rule of each column whose values are copied. Raises CopyRefused."""
     by_path = {rule.path: rule for rule in rules}
     unknown = {path for path in by_path if ANY not in path} - {column.path for column in columns}
     _refuse(unknown, "these masking rules name no column of a table", "correct or remove them")

@@ -59,7 +59,7 @@ _RESET = "RESET ROLE; RESET ALL; SET search_path = ''"
 
 @dataclass(frozen=True, slots=True)
 class Schema:
-    """Of one database. The numbers are OIDs in the source."""
+    """The schema of one database. The numbers are OIDs in the source."""
 
     database: str
     create: bytes  #: CREATE DATABASE
@@ -75,7 +75,7 @@ class Schema:
 
 
 async def read_schema(source: Clients, database: str) -> Schema:
-    """Raises CopyRefused."""
+    """Dump and parse the schema of one database of the source. Raises CopyRefused."""
     options = ("--format=custom", "--schema-only", "--create", "--no-subscriptions", "--no-security-labels", "--no-tablespaces")
     entries = [entry for entry in read_entries(await source.dump("pg_dump", database, *options)) if entry.kind not in _LEFT_OUT]
     create = next(entry.create for entry in entries if entry.kind == "DATABASE")
@@ -145,7 +145,10 @@ class Restore:
         self._stale = [view for view in views if view.owner not in self._superusers or view in waiting]
 
     async def _compute(self, views: list[Entry]) -> list[Entry]:
-        """Those that remain unpopulated for want of another. No order is known: a function can hide what a view reads."""
+        """Populate materialized views, and return those that still wait for another view.
+
+        No order is known, because a function can hide what a view reads.
+        """
         while True:
             waiting = [view for view in views if await self._compute_one(view) == _NOT_YET]
             if len(waiting) == len(views):
@@ -232,7 +235,10 @@ class Restore:
             self._borrowed[entry.id] = entry
 
     async def _install(self, entry: Entry) -> None:
-        """Only schemas precede extensions. An owner's extension gets the guards and the grants that it got in the source."""
+        """Install an extension.
+
+        Only schemas precede extensions. An owner's extension gets the guards and the grants that it got in the source.
+        """
         owner, is_superuser = self._schema.installers[entry.oid]
         if is_superuser:
             await self._run(self._admin, _title(entry), f"SET LOCAL ROLE {sql.Identifier(owner).as_string()}; {entry.create}")

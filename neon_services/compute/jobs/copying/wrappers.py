@@ -14,14 +14,14 @@ _SWITCH_ON = "UPDATE pg_foreign_data_wrapper SET fdwhandler = %s::oid, fdwvalida
 
 
 class Wrappers:
-    """Those of one database."""
+    """The foreign-data wrappers of one database."""
 
     def __init__(self, admin: Session) -> None:
         self._admin = admin
         self._off: list[tuple[int, ...]] = []
 
     async def switch_off(self) -> None:
-        """Those that exist by now."""
+        """Switch off the wrappers that exist by now."""
         self._off += await (await self._admin.execute(_SWITCH_OFF)).fetchall()
 
     async def switch_on(self) -> None:

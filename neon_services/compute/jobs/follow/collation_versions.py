@@ -32,7 +32,7 @@ def _icu_version(postgres: Path, locale: str) -> str:
 
 
 def host_version(postgres: Path, provider: str, locale: str) -> str:
-    """Empty for a collation without a version."""
+    """Return this host's version of a collation, or "" for a collation without a version."""
     if provider == "i":
         return _icu_version(postgres, locale)
     if locale.upper().partition(".")[0] in ("C", "POSIX"):
@@ -50,6 +50,9 @@ def mismatches(postgres: Path, collations: Iterable[Collation]) -> list[str]:
 
 
 async def survey(postgres: Path, login: Mapping[str, str]) -> Survey:
-    """Of a source that goes on taking writes, so its empty unlogged tables count too. Raises SourceError."""
+    """Find a source's unlogged tables and collation mismatches.
+
+    The source still takes writes, so empty unlogged tables count too. Raises SourceError.
+    """
     unlogged, collations = await read_databases(login, with_empty=True)
     return Survey(unlogged, mismatches(postgres, collations))

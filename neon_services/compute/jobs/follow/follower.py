@@ -22,7 +22,7 @@ Login = dict[str, str]
 
 
 def write_secret(path: Path, text: str) -> str:
-    """Its path."""
+    """Replace a file atomically with one that only this user can read, and return its path."""
     staged = path.with_name(f"{path.name}.new")
     with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "w") as file:
         file.write(text)
@@ -30,7 +30,7 @@ def write_secret(path: Path, text: str) -> str:
 
 
 def some(names: list[str], most: int = 5) -> str:
-    """For a message."""
+    """Join the first few names for a message, and count the rest."""
     return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
@@ -58,14 +58,14 @@ class Follower(abc.ABC):
 
     @property
     def primary_login(self) -> Login:
-        """For whichever host is the primary."""
+        """Return connection parameters that reach whichever host is the primary."""
         logins = list(self.logins.values())
         addresses = {name: ",".join(login[name] for login in logins) for name in ("host", "port")}
         return logins[0] | addresses | {"target_session_attrs": "primary"}
 
     @abc.abstractmethod
     async def run(self) -> None:
-        """Until the task is done, or cancelled. After NeonError or OSError it is called again."""
+        """Do the follower's task until it is done or cancelled. After NeonError or OSError this is called again."""
 
     def report(self) -> Report:
         return self._report

@@ -113,7 +113,7 @@ async def _history(session: Session, timeline: int) -> History:
 
 
 def parse_history(content: bytes, timeline: int) -> History:
-    """Each line of the file has a timeline and the LSN at which it ended."""
+    """Parse a timeline history file, in which each line has a timeline and the LSN at which it ended."""
     lines = re.findall(rb"(?m)^\s*([0-9]+)\s+([0-9A-Fa-f]+/[0-9A-Fa-f]+)", content)
     ends = [parse_lsn(lsn.decode()) for _, lsn in lines]
     return list(zip([*(int(number) for number, _ in lines), timeline], [0, *ends], strict=True))
@@ -124,7 +124,7 @@ def history_before(history: History, lsn: int) -> History:
 
 
 def divergence(status: HostStatus, history: History, end_lsn: Lsn) -> str:
-    """Why the host's WAL does not continue ours, which has this history and this end; empty if it may."""
+    """Return why the host's WAL does not continue ours, which has this history and this end, or "" if it may."""
     common = min(end_lsn, status.lsn)
     if different := set(history_before(history, common)) ^ set(history_before(status.history, common)):
         fork = min(begin for _, begin in different)
@@ -139,7 +139,7 @@ def divergence(status: HostStatus, history: History, end_lsn: Lsn) -> str:
 
 
 def objection(status: HostStatus, order: Order, our_version: int) -> str:
-    """Why a host that answers cannot be followed, until an operator changes it or this cluster."""
+    """Return why a reachable host cannot be followed until an operator changes it or this cluster, or ""."""
     if order.system_id and status.system_id != order.system_id:
         return f"{status.host} is another database cluster, with the system identifier {status.system_id}: correct the address"
     if status.version > our_version:

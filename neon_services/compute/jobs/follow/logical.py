@@ -117,7 +117,10 @@ class LogicalFollower(Follower):
                 yield Subscription(session, self.directory)
 
     async def _is_subscribed(self) -> bool:
-        """It subscribes once the control plane has recorded this server's identifier, and so has given another order."""
+        """Return whether the subscription exists, and create it if it is due.
+
+        It is due once the control plane has recorded this server's identifier and sent it in a new order.
+        """
         if self._report.is_final:
             return False
         with on_branch():
@@ -154,7 +157,7 @@ class LogicalFollower(Follower):
         return self._report.message or self._reconciler.delay or lag
 
     async def _check(self) -> tuple[str, list[str]]:
-        """All that would stop a cutover, except that the source still takes writes."""
+        """Return the obstacle to a cutover and the warnings, ignoring that the source still takes writes."""
         behind = await self._sync()
         async with self._reconciler.source() as source:
             writers = await fence.read_writers(source)
@@ -195,7 +198,10 @@ class LogicalFollower(Follower):
             reconciler.memory = memory
 
     async def _why_source_may_write(self) -> str:
-        """Once it cannot, ``_finish`` runs, which may take longer than a question."""
+        """Return why the source may still commit, or "".
+
+        Once it cannot, ``_finish`` runs, which may take longer than one request.
+        """
         async with self._reconciler.source() as source:
             obstacle = self._fence.obstacle(writers := await fence.read_writers(source))
         if self._finishing is not None and (obstacle or self._finishing[0] != writers.version):
@@ -211,7 +217,7 @@ class LogicalFollower(Follower):
         return "" if task.result() > began - _FINISH_VALID_S else await self._why_source_may_write()
 
     async def _finish(self) -> float:
-        """When it has ended."""
+        """Copy the unreplicated data and check the tables again. Return the monotonic time of completion."""
         await self._copy_unreplicated()
         await self._recheck()
         return time.monotonic()

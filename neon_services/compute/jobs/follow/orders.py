@@ -107,7 +107,7 @@ def _json(report: object) -> web.Response:
 
 
 def job_orders(directory: Path, postgres: str) -> Orders:
-    """For compute_ctl with ``spec.follow``, which runs no Postgres."""
+    """Return the order handler of a compute_ctl with ``spec.follow``, which runs no Postgres."""
     directory.mkdir(mode=0o700, exist_ok=True)
 
     def make(order: Order, spec: ComputeSpec) -> Follower:

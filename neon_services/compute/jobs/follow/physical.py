@@ -149,7 +149,7 @@ class PhysicalFollower(Follower):
             await asyncio.sleep(_STOPPED_PROBE_S if self._shutdown.has_seen_checkpoint else _SEARCH_S)
 
     def _why_lost(self, status: HostStatus, end_lsn: Lsn) -> str:
-        """Why waiting for this host would not help."""
+        """Return why waiting for this host would not help, or ""."""
         if status.problem or status.system_id != self.order.system_id:
             return ""
         at_lsn, reason = self._unfit.get(status.host, (0, ""))

@@ -9,7 +9,7 @@ _MARKS_MAX = 100_000
 
 
 class Progress:
-    """From probes of the end of the source's WAL, and from what has arrived."""
+    """Tracks the lag from probes of the end of the source's WAL, and from the WAL that has arrived."""
 
     def __init__(self) -> None:
         self._marks: deque[tuple[float, int]] = deque()  # the end of the source's WAL, and when it was asked for
@@ -28,7 +28,7 @@ class Progress:
             self._complete_at = max(self._marks.popleft()[0], self._complete_at or 0)
 
     def forget_source(self) -> None:
-        """Another host may have less WAL than this one had."""
+        """Discard the probes of the source, because another host may have less WAL than this one had."""
         self._marks.clear()
 
     def fill_in(self, report: Report) -> Report:

@@ -38,7 +38,7 @@ class ShutdownWatch:
         self._checkpoint_at, self._statuses = time.monotonic() if is_from_standby else None, []
 
     def primary_has_stopped(self) -> None:
-        """It has ended its stream with a shutdown checkpoint."""
+        """Note that the primary has ended its stream with a shutdown checkpoint."""
         self._checkpoint_at, self._statuses = time.monotonic(), []
 
     def note(self, statuses: list[HostStatus], began_at: float) -> None:
@@ -52,7 +52,7 @@ class ShutdownWatch:
             self._checkpoint_at = None
 
     def obstacle(self, streams_from: HostStatus | None, arrived_lsn: int) -> str:
-        """Empty when the source has stopped, and all its WAL is here."""
+        """Return the obstacle to a cutover, or "" if the source has stopped and all its WAL has arrived."""
         if self._checkpoint_at is None and streams_from is not None:
             return f"the source is running: {_STOP_IT}"
         if self._checkpoint_at is None:
@@ -68,7 +68,7 @@ class ShutdownWatch:
 
 
 async def cutover_warnings(login: Login, slot: str) -> list[str]:
-    """What of the source will not be in the project."""
+    """Return warnings about the parts of the source that the project will not have."""
     with_jobs = list[str]()
     found = {"pg_cron's jobs will be paused": with_jobs}
     try:

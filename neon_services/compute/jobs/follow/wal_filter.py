@@ -51,7 +51,7 @@ class WalFilter:
         return self._decoder.position
 
     def feed(self, wal: bytes) -> Passed:
-        """Raises WalDecodeError."""
+        """Check the next bytes of WAL, and return those that may pass. Raises WalDecodeError."""
         batch = self._decoder.feed(wal)
         records, (refused, refusal) = batch.records, _first_refused(batch)
         self._held += wal

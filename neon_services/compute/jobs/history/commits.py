@@ -38,7 +38,7 @@ _INIT_PAGE, _SLOTS = 0x80, np.arange(5 * 64)
 
 
 def summed(writes: np.ndarray, *keys: str) -> np.ndarray:
-    """One row for each value of the keys, in their order."""
+    """Sum the writes into one row for each value of the keys, sorted by the keys."""
     if not len(writes):
         return writes
     writes = writes.take(np.lexsort([writes[key] for key in reversed(keys)]))  # an index would copy field by field
@@ -53,7 +53,7 @@ def summed(writes: np.ndarray, *keys: str) -> np.ndarray:
 
 
 def page_numbers(writes: np.ndarray) -> np.ndarray:
-    """Each page of these writes as file << 32 | block, in their order."""
+    """Return each page of these writes as file << 32 | block, in the order of the writes."""
     rows, offsets = np.unpackbits(writes["pages"].copy().view(np.uint8), bitorder="little").reshape(-1, 64).nonzero()
     return np.asarray((writes["file"].astype(np.uint64) << np.uint64(32) | writes["block"])[rows] + offsets.astype(np.uint64))
 

@@ -31,7 +31,7 @@ _OBJECTS = {
 
 
 class Pages:
-    """Those on which the visible rows can differ."""
+    """The pages on which the visible rows can differ."""
 
     def __init__(self) -> None:
         self.are_known = True
@@ -55,7 +55,7 @@ class Pages:
 
 
 def _pairs(before: Past, after: Past, shared: set[int]) -> Iterator[tuple[Table | None, Table | None, bool]]:
-    """By OID, and the rest by name; and whether the two are one table."""
+    """Pair the tables of two moments by OID and the rest by name, and yield with each pair whether it is one table."""
     left = {table.oid: table for table in after.tables if not table.is_system}
     gone = {}
     for table in (table for table in before.tables if not table.is_system):
@@ -80,7 +80,7 @@ def _ddl(old: Table | None, new: Table | None, is_same: bool) -> Iterator[str]:
 
 
 def require_tables(names: Sequence[str], tables: Collection[Table]) -> None:
-    """Raises Objection."""
+    """Raise Objection if a name matches none of the tables."""
     for name in names:
         if not any(table.is_among([name]) for table in tables):
             raise Objection(f"there was no table {name} then: check the name and the database")

@@ -33,7 +33,7 @@ class TooLarge(Objection):
 
 
 def array(values: list[object]) -> str:
-    """Of numbers or TIDs."""
+    """Return a Postgres array literal of numbers or TIDs."""
     return "{" + ",".join(f'"{value}"' for value in values) + "}"
 
 
@@ -44,7 +44,7 @@ class Side:
     columns: dict[str, str] = field(default_factory=dict)  #: SQL, by the name in the result
 
     async def size(self) -> int:
-        """In pages."""
+        """Return the table's size in pages."""
         query = "SELECT pg_relation_size(%s::oid) / 8192"
         return int((await column(self.past.admin, query, str(self.table.oid)))[0]) if self.table else 0
 
@@ -88,7 +88,7 @@ class Side:
 
 
 def _without(these: np.ndarray, others: np.ndarray) -> np.ndarray:
-    """As multisets, in their own order."""
+    """Return the multiset difference of ``these`` and ``others``, in the order of ``these``."""
     order, theirs = np.argsort(these["row"], kind="stable"), np.sort(others["row"])
     ours = these["row"][order]
     matches = np.searchsorted(theirs, ours, "right") - np.searchsorted(theirs, ours)
@@ -96,7 +96,7 @@ def _without(these: np.ndarray, others: np.ndarray) -> np.ndarray:
 
 
 class Difference:
-    """Either table is None if it did not exist."""
+    """The difference in one table's rows between two moments. A side's table is None if it did not exist then."""
 
     def __init__(self, before: Side, after: Side, common: Container[int]) -> None:
         """``common``: the numbers that mean the same column on both sides."""
@@ -133,7 +133,7 @@ class Difference:
         return versions[~np.isin(versions["block"].astype(np.int64) << 16 | versions["item"], self.foreign)]
 
     async def compare(self, progress: Callable[[str], None]) -> None:
-        """Raises TooLarge, psycopg.Error."""
+        """Compare the rows of both sides, and fill in the result. Raises TooLarge, psycopg.Error."""
         self.is_measured = True
         result, names = self.result, list(self.after.columns | self.before.columns)
 

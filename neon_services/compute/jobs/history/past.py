@@ -105,16 +105,19 @@ class Table(msgspec.Struct, frozen=True):
 
     @property
     def is_chunk(self) -> bool:
-        """Of a hypertable of TimescaleDB."""
+        """Return whether the table is a chunk of a TimescaleDB hypertable."""
         return bool(self.parents) and re.search(r"_\d+_chunk$", self.name) is not None
 
     @property
     def shape(self) -> list[tuple[int, int]]:
-        """While this and the file stay, a row changes only with its page."""
+        """Return the columns' numbers and types. While these and the file stay the same, a row changes only with its page."""
         return [(one.number, one.type_oid) for one in self.columns]
 
     def is_among(self, names: Sequence[str]) -> bool:
-        """With or without the schema. A table stands for its partitions and children, and no name for all tables."""
+        """Return whether one of the names, with or without a schema, selects this table.
+
+        A name also selects the table's partitions and children, and an empty list selects all tables.
+        """
         labels = (self.label, *self.ancestors, *self.parents)
         own = {self.name, *labels, *(label.partition(".")[2] for label in labels)}
         own |= {name.replace('"', "") for name in own}
@@ -138,7 +141,10 @@ class PastNode(JobNode, ReadOnlyNode):
 
 @dataclass(slots=True)
 class Past:
-    """Only ``reader`` reads rows, because policies and casts run users' code. It is a real login, which no code can leave."""
+    """A database at one moment.
+
+    Only ``reader`` reads rows, because policies and casts run users' code. It is a real login, which no code can leave.
+    """
 
     admin: Session
     reader: Session | None  #: None: no rows are wanted
@@ -148,7 +154,7 @@ class Past:
 
     @classmethod
     async def open(cls, node: PastNode, order: Order, stack: AsyncExitStack) -> "Past":
-        """Raises Objection, NeonError."""
+        """Open the sessions in the order's database on this compute. Raises Objection, NeonError."""
         server = await node.serving()
         async with await server.connect() as session:
             found, reaches_host = await asyncio.gather(
@@ -177,7 +183,7 @@ class Past:
         return cls(admin, reader, found[0], await tables_of(admin), login)
 
     async def read(self, query: str, *parameters: str) -> list[tuple[str | None, ...]]:
-        """As the role, with Postgres's own text of each value. Parameters are $1, $2."""
+        """Run a query as the user's role, and return Postgres's own text of each value. Parameters are $1, $2."""
         assert self.reader is not None
         async with psycopg.AsyncRawCursor(self.reader) as cursor:
             result = (await cursor.execute(query.encode(), parameters or None, prepare=False)).pgresult

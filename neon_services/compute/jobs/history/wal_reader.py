@@ -21,12 +21,15 @@ _RUNNING_XACTS, _NEXT_AND_OLDEST, _CHECKPOINT_NEXT = 0x10, struct.Struct("<12xII
 
 
 class NoWal(NeonError):
-    """No safekeeper gives it."""
+    """No safekeeper can supply the requested WAL."""
 
 
 @dataclass(frozen=True, slots=True)
 class Horizon:
-    """All records of the transactions from ``xid`` on lie after ``lsn``. None: that is known of no transaction."""
+    """An LSN after which lie all records of the transactions from ``xid`` on.
+
+    ``xid`` is None if that is known of no transaction.
+    """
 
     lsn: int
     xid: int | None
@@ -78,7 +81,7 @@ class WalReader:
             source.abort()
 
     async def rewind(self, lsn: int, xid: int | None = None) -> Horizon:
-        """From where to read to get all records of this transaction, or of all that are open at ``lsn``.
+        """Return where to start reading to get all records of this transaction, or of all that are open at ``lsn``.
 
         Records that say which xid comes next prove that. Postgres writes one every 15 s, and at each checkpoint.
         """

@@ -56,7 +56,7 @@ async def take_snapshots(login: Login, subscription: Subscription, source: Sessi
 async def has_equal_rows(
     source: Session, here: Session, table: str, columns: Iterable[str], max_rate_mb: int, progress: Callable[[int], None]
 ) -> bool | None:
-    """None if the table was truncated or rewritten after the snapshots."""
+    """Return whether a table has the same rows on both sides, or None if it was truncated or rewritten after the snapshots."""
     row = sql.SQL(", ").join(map(sql.Identifier, sorted(columns))).as_string()  # a restore can reorder inherited columns
 
     async def of_branch() -> Checksum | None:

@@ -108,19 +108,19 @@ class Dump:
 
 
 async def dump(programs: Path, conninfo: str, scope: Scope, whose: str, *, is_sql_ascii: bool) -> Dump:
-    """In a database of the encoding SQL_ASCII, comments and bodies can hold any bytes. Raises NeonError."""
+    """Dump a database's schema. With the encoding SQL_ASCII, comments and bodies can hold any bytes. Raises NeonError."""
     options = *_OPTIONS.split(), *scope.dump_options(), "-E", "SQL_ASCII" if is_sql_ascii else "UTF8", "--dbname", conninfo
     return Dump(await run(f"read {whose} schema", b"", programs / "pg_dump", *options), scope)
 
 
 async def restore(programs: Path, conninfo: str, script: str) -> None:
-    """In one transaction. Raises NeonError."""
+    """Run a restore script in one transaction. Raises NeonError."""
     options = "-Xqw1", "--set=ON_ERROR_STOP=1", "--dbname", conninfo, "-f-"
     await run("create the source's schema", script.encode(errors="surrogateescape"), programs / "psql", *options)
 
 
 class Dumper:
-    """Of one database. pg_dump locks every table, so it runs only after a row of some catalog has changed."""
+    """Caches one database's dump. pg_dump locks every table, so it runs only after a row of some catalog has changed."""
 
     def __init__(self, programs: Path, conninfo: str, exclusions: Exclusions, whose: str) -> None:
         self._programs, self._conninfo, self._exclusions, self._whose = programs, conninfo, exclusions, whose
@@ -132,7 +132,7 @@ class Dumper:
         return self._last[1]
 
     async def current(self, session: Session) -> Dump:
-        """Also applies the dump's scope to the session."""
+        """Return an up-to-date dump, and apply its scope to the session."""
         but = {"pg_description": "WHERE classoid <> 'pg_subscription'::regclass"}  # the follower's memory
         versions = (f"SELECT xmin::text || ctid FROM {name} {but.get(name, '')}" for name in await column(session, _CATALOGS))
         query = f"SELECT sum(hashtextextended(version, 0)) FROM ({' UNION ALL '.join([*versions, _VIEWS])}) AS t(version)"

@@ -25,7 +25,7 @@ WHERE datname = current_database() AND application_name <> %s AND pid NOT IN (SE
 
 @dataclass(frozen=True, slots=True)
 class Writers:
-    """Who could write at the source."""
+    """The settings, sessions and prepared transactions through which the source could still be written to."""
 
     database: str
     read_only: dict[str, bool]  #: the setting of roles, and under the empty name that of the database
@@ -34,7 +34,7 @@ class Writers:
     version: list[str]  #: of the settings, which may have been off between two readings
 
     def refusal(self) -> str:
-        """What making the database read-only would not solve."""
+        """Return the obstacle that making the database read-only would not remove, or ""."""
         if roles := sorted(name for name, is_on in self.read_only.items() if name and not is_on):
             return f"the roles {some(roles)} have their own default_transaction_read_only, and could go on writing: reset it"
         return f"the source has the prepared transactions {some(self.prepared)}: finish them" if self.prepared else ""
@@ -46,7 +46,11 @@ class Writers:
 
 
 async def read_writers(source: Session) -> Writers:
-    """In this order: a session that begins after the first query has the setting, and one that prepares leaves the second."""
+    """Read the source's settings, sessions and prepared transactions.
+
+    The order matters: a session that begins after the first query has the setting, and one that prepares a transaction leaves
+    the second query's result.
+    """
     settings, sessions = await rows(source, _READ_ONLY), await rows(source, _SESSIONS, APPLICATION_NAME)
     prepared = await column(source, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
     read_only = {role: is_on for role, is_on, _ in settings}

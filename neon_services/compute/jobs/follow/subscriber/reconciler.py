@@ -68,7 +68,7 @@ class _Schema:
 
 
 class Reconciler:
-    """Its methods raise NeonError, and psycopg's errors for this side."""
+    """Keeps the branch in step with the source. Its methods raise NeonError, and psycopg's errors for the branch's side."""
 
     def __init__(
         self, follower: Follower, report: Report, server: Server, programs: Path, privileged_role: str, conninfo: str
@@ -91,7 +91,10 @@ class Reconciler:
 
     @property
     def cost_s(self) -> float:
-        """Of a round at the source: the smaller of the last two, because one dump after a migration is no lasting load."""
+        """Return the cost of a round at the source.
+
+        It is the smaller of the last two, because one dump after a migration is no lasting load.
+        """
         return min(self._costs_s)
 
     @property
@@ -264,7 +267,7 @@ class Reconciler:
         return digest(sorted(item for item in objects.items() if not _HEALTH_CHECK.fullmatch(item[0].name)))
 
     async def _copy_roles(self, subscription: Subscription, theirs: roles.Roles) -> str:
-        """What still differs."""
+        """Copy the source's roles, and return a message about what still differs, or ""."""
         here, memory = subscription.session, self.memory
         if await roles.are_equal(here, theirs, memory.roles):
             return ""

@@ -64,7 +64,7 @@ _ROUNDS = 3  # a new owner, or a revocation that cascades, changes other facts
 
 @dataclass(frozen=True, slots=True)
 class Roles:
-    """Of the source."""
+    """The source's roles, and the facts about them that a copy must match."""
 
     names: dict[str, str]  #: by OID
     facts: dict[str, str]
@@ -91,7 +91,9 @@ async def are_equal(here: Session, theirs: Roles, known: dict[str, str]) -> bool
 
 
 async def copy_roles(here: Session, theirs: Roles, known: dict[str, str], privileged_role: str) -> list[str]:
-    """In the caller's transaction; the facts that still differ. ``known`` are the source's roles as of the last call.
+    """Copy roles in the caller's transaction, and return the facts that still differ.
+
+    ``known`` has the source's roles as of the last call.
 
     Roles get no passwords, which a managed service does not tell, and no superuser rights. The project's owners manage them.
     """
@@ -116,7 +118,7 @@ async def copy_roles(here: Session, theirs: Roles, known: dict[str, str], privil
 
 
 async def drop_roles(here: Session, theirs: Roles, known: dict[str, str], privileged_role: str) -> None:
-    """Those that the source has dropped. Only once the schemas agree do they own nothing here."""
+    """Drop the roles that the source has dropped. They own nothing here only once the schemas agree."""
     for name in {*known.values()} - {*theirs.names.values(), *await reserved_names(here, privileged_role)}:
         await execute(here, "DROP ROLE IF EXISTS {}", name)
 

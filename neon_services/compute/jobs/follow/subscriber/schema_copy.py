@@ -62,7 +62,7 @@ async def replace_database(server: Server, name: str, locale: Locale) -> None:
 
 
 async def create_schema(programs: Path, here: str, theirs: Dump, source: str, slot: str, memory: Memory) -> None:
-    """With a subscription that is not enabled. ``slot`` also names the publication. Raises NeonError."""
+    """Create the source's schema and a disabled subscription. ``slot`` also names the publication. Raises NeonError."""
     subscribe = sql.SQL(
         "CREATE SUBSCRIPTION {0} CONNECTION {1} PUBLICATION {2} WITH (connect = false, streaming = off, slot_name = {3});"
         "COMMENT ON SUBSCRIPTION {0} IS {4};"

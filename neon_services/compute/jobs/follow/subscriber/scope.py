@@ -71,7 +71,7 @@ class Object:
 
     @property
     def can_be_omitted(self) -> bool:
-        """No query reads it, and nothing depends on it."""
+        """Return whether the object can be left out because no query reads it and nothing depends on it."""
         return self.is_foreign_key or self.kind in ("trigger", "event trigger")
 
 
@@ -103,7 +103,7 @@ class Scope:
         return [*(f"-N{_quoted([name])}" for name in self._schemas), *(f"-T{_quoted(names)}" for names in tables)]
 
     def omits(self, kind: str, schema: str, name: str) -> bool:
-        """For the entries of a dump for which pg_dump has no option."""
+        """Return whether to leave out a dump's entry that no option of pg_dump can exclude."""
         if kind not in ("COMMENT", "ACL"):
             return schema in self._schemas or (schema, f"{kind.removeprefix('FK ')} {name}") in self._entries
         name = name.replace('"', "")
@@ -144,7 +144,7 @@ async def excluded_names(session: Session, exclusions: Exclusions) -> list[str]:
 
 
 async def _require_names(session: Session, wish: Exclusions, needed: list[Exclusions]) -> None:
-    """Raises NeonError if the source has one of these objects, and the wish does not exclude it."""
+    """Raise NeonError if the source has one of the ``needed`` objects and the user has not excluded it."""
     excluded, missing = set(await rows(session, _NAMED, *_patterns(wish))), []
     for part in needed:
         for place, (kind, names) in enumerate(
@@ -161,7 +161,10 @@ async def _require_names(session: Session, wish: Exclusions, needed: list[Exclus
 
 
 async def complete(session: Session, wish: Exclusions) -> Exclusions:
-    """With the provider's own objects. Raises NeonError for a name that matches nothing, which is probably mistyped."""
+    """Add the provider's own objects to the user's exclusions.
+
+    Raises NeonError for a name that matches nothing, which is probably mistyped.
+    """
     for place, (kind, names) in enumerate((("schema", wish.schemas), ("table", wish.tables), ("extension", wish.extensions))):
         for name in names:
             schemas, tables, extensions = ([name] if other == place else [] for other in range(3))

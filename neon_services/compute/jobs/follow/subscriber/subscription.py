@@ -53,7 +53,7 @@ _GONE = "the subscription was dropped"
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Of a worker."""
+    """The error of a replication worker."""
 
     copied_table: str  #: empty for the apply worker
     text: str
@@ -69,7 +69,7 @@ def on_branch() -> Iterator[None]:
 
 
 class Subscription:
-    """With a session in its database."""
+    """The subscription, reached through a session in its database."""
 
     def __init__(self, session: Session, pgdata: Path) -> None:
         self.session, self.pgdata = session, pgdata
@@ -98,11 +98,11 @@ class Subscription:
                 pass
 
     async def tables(self) -> dict[str, bool]:
-        """With whether each is copied."""
+        """Return for each subscribed table whether its initial copy is complete."""
         return dict(await rows(self.session, _TABLES))
 
     async def applied(self) -> tuple[int, int | None]:
-        """Up to where the source's commits are here, and the pid of the apply worker."""
+        """Return the LSN up to which the source's commits are applied, and the pid of the apply worker."""
         lsn, pid = await self._row(_APPLIED)
         return parse_lsn(lsn), pid
 
@@ -124,11 +124,11 @@ class Subscription:
         return bool((await self._row(f"SELECT subenabled {OUR_SUBSCRIPTION}"))[0])
 
     async def end_lsn(self) -> int:
-        """Of this side's WAL."""
+        """Return the end of the subscriber's own WAL."""
         return parse_lsn((await self._row("SELECT pg_current_wal_insert_lsn()::text"))[0])
 
     async def drop(self) -> None:
-        """It must be disabled. The slot stays."""
+        """Drop the subscription, which must be disabled. Its slot stays at the source."""
         await self.alter("SET (slot_name = NONE)")
         await execute(self.session, "DROP SUBSCRIPTION {}", SUBSCRIPTION)
 
@@ -153,14 +153,14 @@ class Subscription:
         return Failure("", f"the subscription fails{f' at table {table[1]}' if table else ''}: {parts[1]}")
 
     async def disarm_triggers(self, memory: Memory) -> None:
-        """Those with ENABLE ALWAYS or REPLICA, whose effects at the source arrive as rows."""
+        """Disarm the triggers with ENABLE ALWAYS or REPLICA, because their effects at the source arrive as rows."""
         if armed := await replica_triggers(self.session):
             async with self.changing(memory):
                 await self.session.execute(";".join(sorted(armed.values())).encode())
                 memory.triggers, memory.equal = sorted({*memory.triggers, *armed}), {}
 
     async def suspend_constraints(self, memory: Memory) -> None:
-        """As pg_restore does, add those that are NOT VALID only after the rows."""
+        """Drop the NOT VALID constraints, to add them only after the rows as pg_restore does."""
         while found := dict(await rows(self.session, _NOT_VALID)):
             async with self.changing(memory):
                 await self.session.execute(";".join([*found, *await column(self.session, _VALID_IN_PARTITIONS)]).encode())
@@ -172,7 +172,10 @@ class Subscription:
             memory.constraints = []
 
     async def set_sequences(self, theirs: Mapping[str, tuple[int, bool]], memory: Memory, *, commits: bool) -> None:
-        """With ``commits``, also what the subscription has applied is at the safekeepers afterwards."""
+        """Give the sequences the source's values.
+
+        With ``commits``, everything that the subscription has applied is on the safekeepers afterwards.
+        """
         ours = await read_sequences(self.session)
         if (changed := [(name, *values) for name, values in theirs.items() if ours.get(name, values) != values]) or commits:
             async with self.changing(memory), self.session.cursor() as cursor:  # its row lock makes the commit synchronous

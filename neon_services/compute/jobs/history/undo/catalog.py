@@ -186,7 +186,7 @@ class Switch(msgspec.Struct, array_like=True):
 
 
 class Publication(msgspec.Struct, array_like=True):
-    """One that has the table, which lacks a replica identity. Postgres refuses the changes that it would publish."""
+    """A publication of a table that lacks a replica identity. Postgres refuses the changes that it would publish."""
 
     name: str
     on_update: bool

@@ -56,7 +56,10 @@ def _paired(target: Target) -> str:
 
 
 def _composed(target: Target, *, is_stored: bool) -> str:
-    """Each value has its first old and its last mistaken state. A row ``is_broken`` if others wrote one of them in between."""
+    """Return the query that merges a row's changes, so that each value has its first old and its last mistaken state.
+
+    A row ``is_broken`` if other transactions wrote one of its values in between.
+    """
     fields = list(enumerate(target.fields.values(), 1))
     row = f"PARTITION BY {', '.join(f'm{one.number}' for one in target.key_fields)}"
     whole = f"whole AS ({row} ORDER BY run ROWS BETWEEN UNBOUNDED PRECEDING AND UNBOUNDED FOLLOWING)"

@@ -93,7 +93,10 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         )
 
     def _found(self, target: Target) -> str:
-        """Each change beside its present row. ``state`` is null if it is due, empty if it is undone, or else a conflict."""
+        """Return the query that joins each change with its present row.
+
+        ``state`` is null if the change is due, empty if it is undone, or else a conflict.
+        """
         has_moves = any(target in members for members in self._moving.values())
         is_whole = has_moves or target.may_pair_strangers
         compared = target.restored if is_whole or target.counts.inserted or target.counts.deleted else target.updated

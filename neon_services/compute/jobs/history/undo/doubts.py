@@ -70,7 +70,7 @@ def of_changes(target: Target, *, is_live: bool) -> Iterator[str]:
 
 
 def _losses(one: Attribute, *, is_live: bool) -> Iterator[str]:
-    """What may keep its values from returning exactly."""
+    """Yield the reasons why a column's values may not be restored exactly."""
     is_text = not (is_live and one.has_binary_form)
     if "xml" in one.parts and one.base not in ("xml", "xml[]"):
         yield "has XML inside another type, which loses its declaration"

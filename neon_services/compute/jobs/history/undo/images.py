@@ -50,7 +50,7 @@ def _tids(versions: np.ndarray) -> str:
 
 
 async def _keys(side: Side, key: list[str], versions: np.ndarray) -> np.ndarray:
-    """For each version, a digest of the key that its row has on this side, or 0 if the row is gone."""
+    """Return for each row version a digest of the key that its row has on this side, or 0 if the row is gone."""
     assert side.table is not None
     values, label = ", ".join(side.columns[name] for name in key), side.table.label
     ((found,),) = await side.past.read(_KEYS.format(key=values, name=literal(label), table=label, tids=_tids(versions)))
@@ -70,14 +70,17 @@ async def _versions(side: Side, blocks: np.ndarray) -> np.ndarray:
 
 
 def _numbers(versions: np.ndarray, blocks: np.ndarray) -> np.ndarray:
-    """One integer for each version in these few blocks, because numpy sorts those much faster than bytes."""
+    """Encode each row version in these few blocks as an integer, because numpy sorts those much faster than bytes."""
     return np.asarray(
         np.searchsorted(blocks, versions["block"]) << 48 | versions["item"].astype(np.int64) << 32 | versions["xmin"]
     )
 
 
 async def images_of(difference: Difference, progress: Callable[[str], None]) -> AsyncIterator[Images]:
-    """Within one file, a version with the same place and the same creator is the same."""
+    """Yield the row versions that only one side has.
+
+    Within one file, versions with the same TID and the same xmin are identical.
+    """
     sides = {"before": difference.before, "after": difference.after}
     sizes = [await side.size() for side in sides.values()]
     blocks = np.arange(max(sizes)) if difference.blocks is None else difference.blocks.astype(np.int64)

@@ -97,7 +97,7 @@ class Live:
         await self._run("SET client_encoding = UTF8")
 
     async def _copy(self, source: Past, query: str, table: str) -> None:
-        """By psql, because a driver would hand each row to Python."""
+        """Copy a query's rows into a table through psql, because a driver would hand each row to Python."""
         arguments = [
             "-Xqw",
             "--set=ON_ERROR_STOP=1",
@@ -119,7 +119,7 @@ class Live:
                 )
 
     async def finish(self, report: Report) -> None:
-        """Raises Objection, psycopg.Error."""
+        """Pair the copied rows, apply the undo, and fill in the report. Raises Objection, psycopg.Error."""
         plan, order, ask = self._plan, self._plan.order, self._plan.present.read
         assert order.live is not None
         for target in plan.targets:
@@ -138,7 +138,10 @@ class Live:
         report.applied_to = order.live.branch if is_applied else None
 
     async def _step(self, sources: Sources, outcome: Outcome, *, is_batch: bool = False, first: str = "") -> bool:
-        """One transaction, which begins with the statements ``first``. If conflicts forbid it, those are never committed."""
+        """Apply changes in one transaction that begins with the statements ``first``.
+
+        If conflicts forbid the changes, those statements are never committed.
+        """
         plan, order = self._plan, self._plan.order
         await self._run(f"BEGIN; TRUNCATE undo_plan; {first}")
         try:

@@ -85,7 +85,7 @@ async def _sample(side: Side, names: list[str], limit: int) -> set[tuple[str | N
 async def key_of(
     then: Table, after: Past, fields: dict[str, Attribute], names: list[str], uniques: list[Unique]
 ) -> Unique | None:
-    """What finds a row now, for a table that had the key ``names``, and has no index on just those columns any more."""
+    """Return the key that finds a row now, for a table that had the key ``names`` and has lost the index on just those."""
     former = await attributes_of(after, then)
     wanted = {fields[name].number for name in names}
     required = {fields[one.name].number for one in former if one.is_required and one.name in fields}

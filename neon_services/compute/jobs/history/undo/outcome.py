@@ -31,7 +31,7 @@ FROM (SELECT *, row_number() OVER (ORDER BY t, n) AS rank FROM {plan} WHERE acti
 
 
 async def count_changes(plan: Plan, ask: Ask) -> None:
-    """Raises Objection."""
+    """Count each table's changes, review the plan, and add doubts about sequences. Raises Objection."""
     for target in plan.targets:
         inserted, updated, deleted, *of_fields = (int(text or 0) for text in (await ask(counting(target)))[0])
         columns = {name: count for name, count in zip(target.fields, of_fields, strict=True) if count}

@@ -59,7 +59,7 @@ def _fields(then: Table, same: Table | None, now: Table, attributes: list[Attrib
 
 
 async def _key(difference: Difference, fields: Fields, rules: Rules) -> Unique | None:
-    """What finds a row of the present table."""
+    """Return the unique key that finds a row of the present table, or None."""
     new = difference.after.table
     wanted = sorted(fields[name].number for name in difference.result.key)
     key = next((one for one in rules.uniques if wanted and sorted(one.key) == wanted), None)
@@ -84,7 +84,7 @@ class Plan:
         self._unknown_columns = {*order.columns, *order.except_columns}
 
     async def target_of(self, difference: Difference, *, has_ddl: bool) -> tuple[Target, Fields]:
-        """With the fields by their names in this difference. Raises LeftOut."""
+        """Return the undo's target for a difference, and its fields by their names in that difference. Raises LeftOut."""
         old, new = _refuse_ddl(difference, has_ddl=has_ddl), difference.after.table
         then = new or old
         successor = new and await successor_of(new, difference.after.past, self.present, self.order.tables)
@@ -155,7 +155,7 @@ class Plan:
         return found, reasons
 
     def _choose_columns(self, target: Target) -> None:
-        """Raises LeftOut."""
+        """Choose the columns that the undo restores in this table. Raises LeftOut."""
 
         def is_named(one: Attribute, names: list[str]) -> bool:
             tables = {name: name.removesuffix(f".{one.name}") for name in names if name.endswith(f".{one.name}")}
@@ -208,12 +208,15 @@ class Plan:
             self.leave_out(target.table, "keys of its rows have changed, so it can be undone only by whole rows")
 
     def check_columns(self) -> None:
-        """After all differences. Raises Objection."""
+        """Raise Objection if a requested column is in no table. Call this after all differences were added."""
         if self._unknown_columns:
             raise Objection(f"no table that can be undone has a column {min(self._unknown_columns)}: check the name")
 
     def review(self) -> None:
-        """After the changes are counted. Raises Objection."""
+        """Drop the tables with nothing to undo, and collect doubts and notes, once the changes are counted.
+
+        Raises Objection.
+        """
         halves = [one for one in self.targets if self.left_out & {one.table.oid, one.table.label}]
         self.lost_from = next((one.table.label for one in halves if one.counts.deleted), self.lost_from)
         for target in (one for one in self.targets if one not in halves):
@@ -234,7 +237,7 @@ class Plan:
                 self.notes.append(f"{label} has newer columns, in which a row that returns gets the default")
 
     def require_confirmation(self) -> None:
-        """Raises Objection if the undo has doubts that the user has not confirmed."""
+        """Raise Objection if the undo has doubts that the user has not confirmed."""
         reasons = list(dict.fromkeys(self.doubts))
         if reasons and not self.order.confirm:
             more = [f"and {len(reasons) - _DOUBTS_SHOWN} more, which --try --confirm lists"] * (len(reasons) > _DOUBTS_SHOWN)

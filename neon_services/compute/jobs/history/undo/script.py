@@ -48,7 +48,7 @@ class Script:
         self._parameters: list[str] = []
 
     async def add(self, target: Target, fields: Fields, run: int, found: AsyncIterator[Images]) -> None:
-        """Raises Objection."""
+        """Read a table's row images as text, and add them to the script. Raises Objection."""
         queries = [at for at, one in enumerate(fields.values()) if one.base == "tsquery"]
         async for images in found:
             columns = [

@@ -68,7 +68,7 @@ class Sequences:
             yield f"sequence {label} was restarted or altered: the undo advances it to {last}, if it is behind that"
 
     def sql(self) -> str:
-        """Empty if there is nothing to do."""
+        """Return the SQL that advances the restarted sequences, or "" if there are none."""
         parts = [
             _ADVANCE.format(
                 name=literal(label), last=last, may_advance=may_advance(label), is_behind=is_behind(label, str(last))

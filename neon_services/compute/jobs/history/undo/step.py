@@ -138,7 +138,10 @@ def creation(target: Target) -> Iterator[str]:
 
 
 def switches_of(target: Target, *, fire_triggers: bool) -> list[Switch]:
-    """Those that the undo disables. The images include what they have done, and a rule would forbid the statement."""
+    """Return the triggers and rules that the undo disables.
+
+    The images include their effects, and a rule would forbid the statement.
+    """
     counts = target.counts
     return [
         one
@@ -150,7 +153,10 @@ def switches_of(target: Target, *, fire_triggers: bool) -> list[Switch]:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """It fills the empty table ``undo_plan``. Unless it ``may_skip``, one conflict there means that it has applied nothing."""
+    """One step of an undo, which fills the empty table ``undo_plan``.
+
+    Unless the step ``may_skip``, a single conflict there means that it has applied nothing.
+    """
 
     decision: Decision
     may_skip: bool
@@ -197,7 +203,10 @@ class Step:
         )
 
     def _pin(self, target: Target) -> Iterator[str]:
-        """After a change of a type, casts would silently round, truncate or mislabel values."""
+        """Yield the SQL that locks the table and checks that its columns are unchanged.
+
+        After a change of a type, casts would silently round, truncate or mislabel values.
+        """
         label = target.table.label
         # Autovacuum yields only after a second. Writers do not queue behind this lock meanwhile, as they would behind the next.
         yield f"LOCK ONLY {label} IN {'SHARE UPDATE' if self._locks_table(target) else 'ROW'} EXCLUSIVE MODE;"
@@ -249,7 +258,10 @@ def _array(texts: list[str]) -> str:
 
 
 def _due(target: Target, action: str) -> str:
-    """In the table's order, so that each page is written once. The planner keeps it, because undo_plan has no statistics."""
+    """Return the subquery of a table's due changes, in TID order so that each page is written once.
+
+    The planner keeps that order, because undo_plan has no statistics.
+    """
     plan = f"SELECT n, tid FROM undo_plan WHERE t = {target.number} AND action = '{action}' ORDER BY tid, n OFFSET 0"
     return f"(SELECT p.tid, u.* FROM ({plan}) p, LATERAL (SELECT * FROM {target.changes} WHERE n = p.n OFFSET 0) u OFFSET 0) u"
 

@@ -128,7 +128,7 @@ class Target:
         return f"(SELECT ctid AS tid{columns} FROM ONLY {self.table.label})"
 
     def looked_up(self, source: str) -> str:
-        """These changes as ``u``, each beside the present row ``t`` that has its key, if there is one."""
+        """Return the join of the changes ``u`` with the present row ``t`` that has the same key, if there is one."""
         if self.key is None or self.is_dropped:
             nothing = "".join(f", NULL::{one.base} AS p{one.number}" for one in self.attributes)
             return f"{source} u CROSS JOIN (SELECT NULL::tid AS tid{nothing}) t"
@@ -139,7 +139,10 @@ class Target:
         return f"u.d[{list(self.fields.values()).index(one) + 1}]"
 
     def has_key(self, left: str, right: str) -> str:
-        """Each is the start of a column's name, such as ``t.p``."""
+        """Return the SQL condition that two rows have the same key.
+
+        Each argument is a prefix of column names, such as ``t.p``.
+        """
         assert self.key is not None
         pairs = zip(self.key_fields, self.key.operators, strict=True)
         return all_of(f"{left}{one.number}::{one.base} {equals} {right}{one.number}::{one.base}" for one, equals in pairs)
@@ -160,7 +163,7 @@ class Target:
         return any_of(own) if own else ""
 
     def at(self, end: End) -> list[Attribute]:
-        """Its columns of a foreign key; none if it is not at that end."""
+        """Return the table's columns at one end of a foreign key, or none if the table is not at that end."""
         if self.is_dropped or end.label not in (self.table.label, *self.table.ancestors):
             return []
         return [one for name in end.names for one in self.attributes if one.name == name]

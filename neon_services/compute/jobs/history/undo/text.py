@@ -8,7 +8,10 @@ _WEIGHTS = {8: "A", 4: "B", 2: "C", 1: "D"}
 
 
 def literal(text: str | None) -> str:
-    """The same with any standard_conforming_strings. Control characters are escaped, for terminals and editors."""
+    """Return an SQL literal that means the same with any standard_conforming_strings.
+
+    Control characters are escaped, for terminals and editors.
+    """
     if text is None:
         return "NULL"
     if text.isprintable() and "\\" not in text:
@@ -35,7 +38,10 @@ def block(body: str) -> str:
 
 
 def tsquery_text(sent: bytes) -> str:
-    """From the result of tsquerysend, with all brackets. Postgres's own text omits some, and reads back as another value."""
+    """Return the text of a result of tsquerysend, with all brackets.
+
+    Postgres's own text omits some, and reads back as another value.
+    """
     items, at = list[tuple[str, int]](), 4  # in prefix order; each has its text and its number of operands
     while at < len(sent):
         if sent[at] == _OPERAND:

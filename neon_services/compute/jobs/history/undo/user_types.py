@@ -31,14 +31,14 @@ class UserType(msgspec.Struct, array_like=True):
 
 
 async def user_types(past: Past, table: Table | None) -> dict[int, UserType]:
-    """By OID, also those inside arrays, domains, ranges and other composite types."""
+    """Return the table's user types by OID, including those inside arrays, domains, ranges and composite types."""
     oids = [one.type_oid for one in table.columns if one.type_oid >= FIRST_USER_OID] if table else []
     found = await column(past.admin, _USED, array([*oids])) if oids else []
     return {one.oid: one for one in msgspec.convert(found, list[UserType])}
 
 
 def altered(then: dict[int, UserType], now: dict[int, UserType]) -> str:
-    """Why a value's text from then may mean something else now, or nothing."""
+    """Return why a value's earlier text may mean something else now, or ""."""
     for oid in sorted(then.keys() & now.keys()):
         if renamed := then[oid].enum_labels - now[oid].enum_labels:
             return f"label {min(renamed)[1]!r} of type {now[oid].label} has been renamed: rename it back first"
