@@ -43,7 +43,7 @@ class Bucket:
         self.refusals = 0  #: objects that were to be new, and were not
 
     def store(self, key: str, content: bytes) -> None:
-        """An object lands."""
+        """Store an object whose request has taken effect."""
         self.objects[key], self._stored_s[key] = content, self.clock.now
 
     def remove(self, keys: list[str]) -> None:

@@ -121,7 +121,7 @@ class Checker:
             self.require(holds, "flush is durable", text, node, node.acknowledged_lsn)
 
     def booted(self, node: "SimulatedSafekeeper") -> None:
-        """A safekeeper has loaded the timeline."""
+        """Check a safekeeper that has loaded the timeline."""
         text = "%s promised term %d and comes back with term %d"
         term = node.acceptor.term
         self.require(term >= node.promised_term, "a promise survives", text, node, node.promised_term, term)
@@ -133,7 +133,7 @@ class Checker:
         self._log_matches(node)
 
     def acknowledged(self, node: "SimulatedSafekeeper", answer: AppendResponse) -> None:
-        """A safekeeper acknowledges WAL: that must stay true as long as its term lasts."""
+        """Check a safekeeper's acknowledgement of WAL, which must stay true as long as its term lasts."""
         if not answer.flush_lsn:
             return
         key = (answer.generation, answer.term, node.node_id)
@@ -180,7 +180,7 @@ class Checker:
         self.require(holds, "committed bytes are kept", "%s has other bytes below commit_lsn %d", node, until)
 
     def vote(self, node: "SimulatedSafekeeper", vote: VoteResponse) -> None:
-        """A safekeeper answers a request for its vote."""
+        """Check a safekeeper's response to a vote request."""
         history = vote.term_history
         ends_right = not history or history[-1].lsn <= vote.flush_lsn
         text = "%s votes with a history beyond flush_lsn %d"
@@ -195,7 +195,7 @@ class Checker:
         self.votes[vote.term, node.node_id] = bytes(self.log[: first - self.start_lsn]) + rest
 
     def promised(self, node: "SimulatedSafekeeper", *, term: int = 0, generation: int = 0) -> None:
-        """A node has said that it will not go below this term and generation."""
+        """Check that a node's promise not to go below this term and generation is durable."""
         try:
             states = node.storage.states_after_power_loss()
         except CorruptionError as error:
@@ -211,7 +211,7 @@ class Checker:
         node.promised_generation = max(node.promised_generation, generation)
 
     def removed(self, node: "SimulatedSafekeeper", below: Lsn) -> None:
-        """A safekeeper removed WAL."""
+        """Check that the WAL which a safekeeper removed was offloaded and is in layers."""
         self.world.stats.removals += 1
         text = "%s removed WAL below %d, in the bucket it is up to %d and its effects up to %d"
         sure = min(self.offloaded_lsn, self.layers_lsn)
@@ -220,7 +220,7 @@ class Checker:
     # -- proposers
 
     def elected(self, proposer: "SimulatedProposer") -> bytes:
-        """A proposer won; returns the log it takes over."""
+        """Check a proposer that has won an election, and return the log that it continues."""
         core, world = proposer.core, self.world
         world.stats.elections += 1
         world.trace("%s is elected in term %d at %d", proposer, core.term, core.term_start_lsn)
@@ -247,7 +247,7 @@ class Checker:
         return taken
 
     def committed(self, proposer: "SimulatedProposer") -> None:
-        """A leader's commit_lsn moved: Postgres acknowledges transactions up to it."""
+        """Check a leader's new commit_lsn, up to which Postgres acknowledges transactions."""
         core, world = proposer.core, self.world
         commit_lsn, term = core.commit_lsn, core.term
         world.trace("%s commits %d in term %d", proposer, commit_lsn, term)
@@ -283,7 +283,7 @@ class Checker:
         return [node_id for node_id, flush_lsn in told.items() if flush_lsn >= lsn]
 
     def told_postgres(self, proposer: "SimulatedProposer", lsn: Lsn) -> None:
-        """Postgres was told that this position is safe: a quorum of every set of voters has said so, in this term."""
+        """Check that a quorum of every set of voters has acknowledged, in this term, the LSN that Postgres was told is safe."""
         core = proposer.core
         text = "%s tells of %d as committed, and its term %d starts at %d"
         self.require(lsn >= core.term_start_lsn, "a quorum has said so", text, proposer, lsn, core.term, core.term_start_lsn)
@@ -293,7 +293,7 @@ class Checker:
         self.require(holds, "a quorum has said so", text, proposer, lsn, holders, core.term)
 
     def told_safekeeper(self, proposer: "SimulatedProposer", append: AppendRequest) -> None:
-        """A leader has sent WAL: its own; its commit_lsn is true, and all voters have what lies below truncate_lsn."""
+        """Check a leader's append: its WAL is its own, its commit_lsn is true, and all voters have reached truncate_lsn."""
         begin, end = append.begin_lsn, append.end_lsn
         holds = append.wal_data == proposer.log[begin - self.start_lsn : end - self.start_lsn]
         self.require(holds, "logs match", "%s sends other bytes than Postgres wrote, in [%d, %d)", proposer, begin, end)
@@ -305,7 +305,7 @@ class Checker:
             self.require(holds, "truncate_lsn is everywhere", text, proposer, append.truncate_lsn, holders)
 
     def _quorum_holds(self, proposer: "SimulatedProposer", begin: Lsn, commit_lsn: Lsn) -> None:
-        """The disks of a quorum hold what is committed, whatever happens to their power."""
+        """Check that the disks of a quorum hold the committed WAL, even after a power loss."""
         core = proposer.core
         if core.mconf.generation and self.world.controller.row.generation != core.mconf.generation:
             return  # a member of a former configuration may have deleted the timeline since it acknowledged
@@ -321,7 +321,7 @@ class Checker:
         self.require(holds, "commit is durable on a quorum", text, proposer, commit_lsn, holders)
 
     def synchronised(self, proposer: "SimulatedProposer", lsn: Lsn) -> None:
-        """sync-safekeepers is about to print an LSN."""
+        """Check the LSN that sync-safekeepers is about to print."""
         term = proposer.core.term
         lowest = max((commit for t, commit in self.commits.items() if t < term), default=0)
         text = "sync-safekeepers prints %d, but %d is committed"

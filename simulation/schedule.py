@@ -30,7 +30,7 @@ class Schedule:
         raise violation
 
     def unforeseen(self, error: BaseException, where: str) -> None:
-        """An error that no code expects."""
+        """Record an error that no code expects as a violation."""
         if isinstance(error, InvariantViolation):
             return
         self.trace("%s: %r", where, error)

@@ -247,7 +247,7 @@ class Acceptor:
         return self.elected(connection, message)
 
     def greeting(self, connection: ProposerConnection, message: ProposerGreeting) -> Steps:
-        """Check that proposer and timeline fit, follow a newer membership, say who I am."""
+        """Check that proposer and timeline match, adopt a newer membership, and answer with this member's greeting."""
         state = self.state
         if message.ttid != self.ttid:
             raise ProtocolViolation(f"the proposer greets timeline {message.ttid} on a connection of {self.ttid}")
@@ -464,7 +464,7 @@ class Acceptor:
             raise StaleGeneration(f"the proposer works with membership generation {generation}, this safekeeper with {mine}")
 
     def _check_start(self, start: Lsn, history: TermHistory) -> None:
-        """The leader and I must see the same point where our logs part, and it must not lie below what is committed."""
+        """Check that the leader and this member see the same point of divergence, which must not be below commit_lsn."""
         flush_lsn = self.flush_lsn
         mine = term_history.up_to(self.state.term_history, flush_lsn)
         parting = term_history.divergence_lsn(history, mine, flush_lsn)

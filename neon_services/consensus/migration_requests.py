@@ -19,9 +19,9 @@ Order = SwitchMembership | PullTimeline | BumpTerm | Exclude
 
 
 async def carry_out(order: Order, ttid: TenantTimelineId, url_of: Callable[[SafekeeperId], str], call: Call) -> Any:
-    """Let a safekeeper do it; the result that the algorithm wants.
+    """Send an order to a safekeeper, and return the result that the algorithm needs.
 
-    Raises what ``call`` raises, MigrationConflict when somebody else changes the membership, and ProtocolViolation.
+    Raises what ``call`` raises, MigrationConflict if another process changes the membership, and ProtocolViolation.
     """
     ids = {"tenant_id": str(ttid.tenant_id), "timeline_id": str(ttid.timeline_id)}
     path = f"/v1/tenant/{ttid.tenant_id}/timeline/{ttid.timeline_id}"

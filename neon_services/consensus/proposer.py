@@ -148,7 +148,7 @@ class Proposer:
     # -- what happens
 
     def connected(self, slot: int) -> Outgoing:
-        """A connection to this safekeeper is ready for messages."""
+        """Return the greeting for a safekeeper whose connection has become ready."""
         member = self.members[slot]
         member.phase = MemberPhase.GREETING
         config = self.config
@@ -156,7 +156,7 @@ class Proposer:
         return [(slot, greeting)]
 
     def disconnected(self, slot: int) -> None:
-        """The connection is gone. Its vote no longer counts; what it has flushed in our term does."""
+        """Mark a safekeeper as offline. Its vote no longer counts, but what it has flushed in this term does."""
         member = self.members[slot]
         member.phase = MemberPhase.OFFLINE
         member.vote = None

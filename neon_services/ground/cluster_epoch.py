@@ -35,15 +35,15 @@ START_PATIENCE_S = 5.0
 
 
 def _now_s() -> float:
-    """A clock that goes on while the machine sleeps."""
+    """Return the time of a clock that keeps running while the machine sleeps."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class ClusterEpoch:
-    """The number of this process's cluster, compared with the bucket's. For threads. Without a key nobody looks."""
+    """Compares this process's cluster epoch with the bucket's, in threads. Without a configured key it checks nothing."""
 
     def __init__(self, read: Callable[[str], int]) -> None:
-        """``read`` gets the number in an object by its full key."""
+        """Take the epoch from the environment. ``read`` returns the number in an object, given its full key."""
         self._key = os.environ.get("NEON_CLUSTER_EPOCH_KEY", "").strip("/")
         self._epoch = int(os.environ.get("NEON_CLUSTER_EPOCH", "1"))
         self._read = read
@@ -68,7 +68,7 @@ class ClusterEpoch:
 
 
 async def in_daemon_thread(look: Callable[[], None]) -> None:
-    """Look without keeping the process from ending, which waits for all other threads, when the store is silent."""
+    """Run the check in a daemon thread, so that a silent store cannot keep the process from exiting."""
     looked: Future[None] = Future()
     looked.set_running_or_notify_cancel()
 

@@ -33,7 +33,7 @@ class Disk:
     """The file system of this machine. The simulated one has the same methods."""
 
     def open(self, path: Path, flags: int, mode: int = 0o600) -> int:
-        """A descriptor."""
+        """Open a file, and return its descriptor."""
         return os.open(path, flags | os.O_CLOEXEC, mode)
 
     def close(self, descriptor: int) -> None:
@@ -41,7 +41,7 @@ class Disk:
         os.close(descriptor)
 
     def pwritev(self, descriptor: int, views: Views, offset: int, flags: int) -> int:
-        """Write at a place; the number of bytes written, which may be fewer than given."""
+        """Write at an offset, and return the number of bytes written, which may be fewer than given."""
         return linux.pwritev(descriptor, views, offset, flags)
 
     def pread(self, descriptor: int, count: int, offset: int) -> bytes:
@@ -49,7 +49,10 @@ class Disk:
         return os.pread(descriptor, count, offset)
 
     def preadv(self, descriptor: int, views: list[memoryview | bytearray], offset: int, flags: int = 0) -> int:
-        """Read into buffers from a place; the number of bytes. With ``RWF_NOWAIT`` OSError when that would wait."""
+        """Read into buffers from an offset, and return the number of bytes.
+
+        With ``RWF_NOWAIT``, raise OSError instead of waiting.
+        """
         return linux.preadv(descriptor, views, offset, flags)
 
     def size(self, descriptor: int) -> int:
@@ -139,7 +142,7 @@ class Disk:
             os.close(descriptor)
 
     def background(self, work: Callable[[], None]) -> "Future[None]":
-        """Run it on one of the threads that all timelines share."""
+        """Run the work on one of the threads that all timelines share."""
         return _background.submit(work)
 
 

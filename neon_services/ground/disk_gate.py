@@ -108,7 +108,10 @@ def _response(problem: str) -> bytes:
 
 
 def _exchange(client: socket.socket, response: bytes) -> bool:
-    """Whether the client is still there. It has to close first: a close with an unread request would discard the response."""
+    """Read from the client, send the response, and return whether the client is still connected.
+
+    The client has to close first, because a close with an unread request would discard the response.
+    """
     try:
         if not client.recv(1 << 16, socket.MSG_DONTWAIT):
             return False

@@ -71,7 +71,10 @@ class DiskWatch:
             self._file.close()
 
     def _probe(self) -> OSError | None:
-        """The file has no name, so no listing shows it and no crash leaves it. Overwriting it changes no metadata."""
+        """Write and sync a block, and return the error, if any.
+
+        The file has no name, so no listing shows it and no crash leaves it. Overwriting it changes no metadata.
+        """
         try:
             self._file = self._file or tempfile.TemporaryFile(dir=self._directory, buffering=0)  # noqa: SIM115
             os.pwrite(self._file.fileno(), _BLOCK, 0)

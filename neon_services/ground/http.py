@@ -28,7 +28,10 @@ SHUTDOWN_TIMEOUT_S = 5.0  # for requests that run when the process ends
 
 
 def _hide_request(record: logging.LogRecord) -> bool:
-    """aiohttp quotes what it cannot parse, and that may be a header with a token."""
+    """Remove a malformed request from a log record.
+
+    aiohttp quotes what it cannot parse, and that may be a header with a token.
+    """
     if record.exc_info and isinstance(error := record.exc_info[1], HttpProcessingError):
         record.msg = f"a malformed request from %s: {type(error).__name__}"
         record.exc_info = None

@@ -31,7 +31,10 @@ Table = Mapping[tuple[str, str], Needs]
 
 
 def needs(table: Table, method: str, path: str) -> Needs | None:
-    """Return the authentication that a route needs, or None for an unlisted route, which nobody may call. HEAD counts as GET."""
+    """Return the authentication that a route needs, or None for an unlisted route, which nobody may call.
+
+    HEAD counts as GET.
+    """
     return table.get(("GET" if method == "HEAD" else method, path))
 
 
@@ -71,7 +74,9 @@ class HttpAccess:
         scope: Scope,
         tenant_of: Callable[[web.Request], Awaitable[TenantId]] | None = None,
     ) -> None:
-        """``scope`` opens everything; ``tenant_of`` says whom a request is about, or raises ApiError.
+        """Create the check.
+
+        A token of ``scope`` opens everything. ``tenant_of`` returns a request's tenant, or raises ApiError.
 
         Without a ``table``, the routes' own declarations apply.
         """

@@ -29,7 +29,10 @@ def _checked(call: Callable[..., int], *arguments: object) -> int:
 
 
 def _transfer(call: Callable[..., int], descriptor: int, views: Sequence[memoryview | bytearray], at: int, flags: int) -> int:
-    """Linux moves less than 2 GiB in one call, so the result fits the ``int`` that ctypes assumes."""
+    """Call a vectored read or write.
+
+    Linux moves less than 2 GiB in one call, so the result fits the ``int`` that ctypes assumes.
+    """
     buffers = [(ctypes.c_char * memoryview(view).nbytes).from_buffer(view) for view in views]
     vectors = (_Iovec * len(buffers))(*(_Iovec(ctypes.addressof(buffer), len(buffer)) for buffer in buffers))
     return _checked(call, descriptor, vectors, len(vectors), ctypes.c_int64(at), flags)

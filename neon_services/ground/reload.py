@@ -19,7 +19,7 @@ class Reloadable:
     """Base class: subclasses say how to read the files, and how to use their content."""
 
     def __init__(self, what: str) -> None:
-        """``what`` names it in logs and errors. Reads for the first time; raises ConfigError."""
+        """Read the files for the first time. ``what`` names them in logs and errors. Raises ConfigError."""
         self._what = what
         self._complaint = ""
         self._lock = threading.Lock()

@@ -54,7 +54,7 @@ def run_credential_process(command: str) -> tuple[ReadOnlyCredentials, float]:
 
 
 class ProcessCredentials(Credentials):
-    """botocore asks for them before each attempt at a request, from several threads."""
+    """Credentials from a program. botocore asks for them before each attempt at a request, from several threads."""
 
     def __init__(self, command: str) -> None:
         super().__init__("", "", method="custom-process")

@@ -75,7 +75,7 @@ class Lane:
         return True
 
     def detach(self) -> None:
-        """The connection is gone, or is not this lane's any more."""
+        """Stop serving the connection, because it has closed or no longer belongs to this lane."""
         self.base.granted = 0
         if self._selector is not None:
             self._selector.detach(self)

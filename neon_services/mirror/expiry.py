@@ -26,7 +26,10 @@ async def _named(store: Store, point: Point, directory: str, manifests: dict[str
 
 
 async def expire(store: Store, retention_s: float, replicated: Callable[[], Collection[str]]) -> None:
-    """``replicated`` gives the tenants that are being copied. Raises NeonError."""
+    """Delete the restore points and blobs that are past the retention.
+
+    ``replicated`` returns the tenants that are being copied. Raises NeonError.
+    """
     numbers = await store.numbers()
     oldest = await store.point_at(numbers, time.time() - retention_s)
     if oldest is None:

@@ -29,7 +29,10 @@ _PASSES_MAX = 5
 
 
 async def migrate(source: Site, target: Site) -> bool:
-    """``source`` ignores the marker of encryption. Whether there was anything to do. Raises NeonError."""
+    """Copy the source's objects to the encrypted target, and return whether there was anything to do.
+
+    ``source`` ignores the encryption marker. Raises NeonError.
+    """
     request, filling = f"migration of {source.place} to encryption", await read_filling(target.control)
     if not all(isinstance(storage, EncryptedStorage) for storage in (target.control, target.pages, target.wal)):
         raise ConfigError("the new prefix has no root key: set remote_storage_encryption_key")

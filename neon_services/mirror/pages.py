@@ -28,7 +28,7 @@ class Index:
 
 
 async def read_index(source: RemoteStorage, ttid: TenantTimelineId) -> Index:
-    """The one that a new attachment would read. Raises ObjectNotFound, CorruptionError, RemoteStorageError."""
+    """Return the index that a new attachment would read. Raises ObjectNotFound, CorruptionError, RemoteStorageError."""
     shard = TenantShardId(ttid.tenant_id, 0, 0)
     for generation, key in reversed(await written_generations(source, shard, ttid.timeline_id)):
         content = await source.get(key)

@@ -59,7 +59,10 @@ def _needed(project: Project) -> dict[str, Shape]:
 
 
 class ProjectCopy:
-    """``copy_wal`` and ``refresh`` may run at the same time, but neither beside itself. Both raise NeonError."""
+    """Copies one project.
+
+    ``copy_wal`` and ``refresh`` may run at the same time, but neither twice at once. Both raise NeonError.
+    """
 
     def __init__(self, site: Site, store: Store, tenant: str, memory: asyncio.Semaphore) -> None:
         self._site, self._store, self._memory = site, store, memory

@@ -85,7 +85,7 @@ class Replicator:
                 yield f"{jobs.subject}: {copy.waits_for or 'its latest commits are not in the bucket, or not copied yet'}"
 
     def copy_again(self, directory: str) -> None:
-        """The mirror has lost blobs of this directory."""
+        """Start the copy of a directory again, because the mirror has lost blobs of it."""
         if directory == OF_CLUSTER:
             self._of_records.cancel()
             self._records, self._of_records = RecordsCopy(self._site, self._store, None), Jobs(self._of_records.subject)
@@ -153,7 +153,10 @@ class Replicator:
         self._is_resumed = True
 
     async def _notice_restore(self) -> None:
-        """A bucket that was filled from a mirror has another history, even if it is in the same place."""
+        """Detect that the source bucket was filled from a mirror.
+
+        It then has another history, even if it is in the same place.
+        """
         location = self._site.place.partition("+")[0]
         try:
             filling = await read_filling(self._site.control)
@@ -185,7 +188,10 @@ class Replicator:
         return control
 
     async def _read_notes(self, control: ControlLog) -> None:
-        """Keeps commit positions that the source has lost, because a recovery needs them to report the data loss."""
+        """Read the source's notes.
+
+        Keep commit positions that the source has lost, because a recovery needs them to report the data loss.
+        """
         new, old = await read_notes(self._site.control), self._notes
         timelines = {timeline_id for _, project in control.state.peek() for timeline_id in project.timelines}
         merged = (old.latest | new.latest, old.lost | new.lost)
@@ -229,7 +235,10 @@ class Replicator:
             jobs.begin("copying WAL", copy.copy_wal)
 
     async def _sweep(self, copy: ProjectCopy, jobs: Jobs) -> None:
-        """A failure is not retried at once: that would read a corrupt layer again and again."""
+        """Refresh all of a project, and schedule the next sweep.
+
+        A failure is not retried at once, because that would read a corrupt layer again and again.
+        """
         delay_s = self._sweep_s * random.uniform(0.8, 1)  # so that projects drift apart
         await jobs.attempt("sweeping", partial(copy.refresh, everything=True))
         jobs.sweep_at = time.monotonic() + delay_s * (
@@ -246,7 +255,7 @@ class Replicator:
         jobs.sweep_at = time.monotonic() + self._sweep_s
 
     async def _wait_for_jobs(self, deadline: float) -> None:
-        """A job that ends after the deadline contributes to the next point."""
+        """Wait for the running jobs until the deadline. A job that ends later contributes to the next point."""
         everything = (self._of_records, *(jobs for _, jobs in self._projects.values()))
         while (tasks := [task for jobs in everything for task in jobs.tasks.values()]) and time.monotonic() < deadline:
             await asyncio.wait(tasks, timeout=max(deadline - time.monotonic(), 0.001))

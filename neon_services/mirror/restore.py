@@ -26,7 +26,7 @@ def format_time(seconds: float) -> str:
 
 
 async def choose_point(store: Store, at: float | None) -> Point:
-    """The newest one, or the newest by that time. Raises NeonError."""
+    """Return the newest restore point, or the newest one up to the time ``at``. Raises NeonError."""
     numbers = await store.numbers()
     if not numbers:
         raise ConfigError("the mirror has no restore point: check its bucket and prefix")
@@ -37,7 +37,7 @@ async def choose_point(store: Store, at: float | None) -> Point:
 
 
 async def restore(store: Store, target: Site, at: float | None) -> list[str]:
-    """The lines of a report. Raises NeonError."""
+    """Restore a point into the target, and return the lines of a report. Raises NeonError."""
     request = f"restore of {'the newest point' if at is None else format_time(at)} from a mirror"
     filling = await read_filling(target.control)
     if filling is not None and filling.request != request:
@@ -115,7 +115,7 @@ async def _restore_control(
 
 
 def _branches(manifests: dict[str, Manifest]) -> dict[str, str]:
-    """Their names by ID."""
+    """Return the names of the branches, as PROJECT/BRANCH, by branch ID."""
     return {
         branch_id: f"{manifest.document['name']}/{branch['name']}"
         for manifest in manifests.values()
@@ -137,7 +137,7 @@ def _report(point: Point, manifests: dict[str, Manifest], latest: dict[str, Mani
 
 
 async def verify(store: Store, point: Point) -> int:
-    """Read every blob of a point; how many bytes they have. Raises NeonError."""
+    """Read every blob of a point, and return their total size. Raises NeonError."""
     blobs = await store.blobs_of_cluster(point)
     for manifest in point.projects.values():
         blobs += await store.blobs_of_manifest(manifest)

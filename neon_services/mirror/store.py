@@ -34,7 +34,7 @@ class Superseded(NeonError):
 
 
 def directory_of(tenant: str) -> str:
-    """Encryption takes the owner of an object from this form of its key."""
+    """Return the key prefix of a tenant's blobs. Encryption takes the owner of an object from this form of its key."""
     return f"{TENANTS}{tenant}/"
 
 
@@ -49,7 +49,7 @@ def point_key(number: int) -> str:
 
 
 async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_once: int = _AT_ONCE) -> None:
-    """Several at a time. The first error is raised when those that had begun have ended."""
+    """Run ``work`` for the items, several at a time. Raise the first error when the calls in progress have ended."""
     waiting, errors = iter(items), list[Exception]()
 
     async def worker() -> None:
@@ -84,7 +84,10 @@ class Pack:
 
 
 class Store:
-    """The methods raise RemoteStorageError, and those that read also CorruptionError."""
+    """Reads and writes the mirror's points and blobs.
+
+    The methods raise RemoteStorageError, and those that read also CorruptionError.
+    """
 
     def __init__(self, storage: RemoteStorage) -> None:
         self.storage = storage
@@ -135,7 +138,7 @@ class Store:
         return point
 
     async def last_point(self, numbers: list[int], fits: Callable[[Point], bool]) -> Point | None:
-        """The last one that fits, where those that fit come first. Corrupt ones are passed over."""
+        """Return the last point for which ``fits`` holds, skipping corrupt points. The points that fit must come first."""
         found = None
         while numbers:
             middle = len(numbers) // 2
@@ -149,7 +152,7 @@ class Store:
         return found
 
     async def point_at(self, numbers: list[int], at: float = math.inf) -> Point | None:
-        """The newest one that is not from after that time."""
+        """Return the newest point that is not later than ``at``, or None."""
         return await self.last_point(numbers, lambda point: point.at <= at)
 
     async def check_present(self, point: Point) -> None:

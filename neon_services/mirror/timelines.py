@@ -11,7 +11,7 @@ from neon_services.mirror.wal import WalCopy
 
 
 class Shape(NamedTuple):
-    """A base is of no use once either field of its timeline has changed."""
+    """The fields of a timeline that a base depends on. A base is useless once either field has changed."""
 
     ancestor: str
     lost_at: float

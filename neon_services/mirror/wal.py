@@ -48,7 +48,7 @@ def _check(key: str, content: bytes) -> None:
 
 
 class WalCopy:
-    """The methods raise RemoteStorageError."""
+    """Copies one timeline's WAL. The methods raise RemoteStorageError."""
 
     def __init__(self, source: RemoteStorage, store: Store, ttid: TenantTimelineId, tail: Mapping[str, Blob]) -> None:
         self._source, self._store = RemoteWal(source, ttid), store
@@ -66,7 +66,10 @@ class WalCopy:
         self._is_growing = self.continuing(base_lsn)[1] > end
 
     async def _copy_next_pieces(self, end: int) -> bool:
-        """The usual case, whose listing skips the delete markers of all earlier pieces. False if it is not that case."""
+        """Copy the pieces that continue the known chain, with a listing that skips the delete markers of all earlier pieces.
+
+        Return False if this usual case does not apply.
+        """
         known = Offloaded.of(self.tail, _SIZE).partials
         if not known or known[0].flush_lsn != end:
             return False
@@ -124,7 +127,10 @@ class WalCopy:
             del self.tail[name]
 
     def _forget_pieces(self, listed: set[str]) -> None:
-        """Besides what is listed, the best chain of each safekeeper stays until the full segment is here."""
+        """Drop pieces that are no longer needed.
+
+        The listed pieces and each safekeeper's best chain stay until the full segment is copied.
+        """
         copied, kept, chains = Offloaded.of(self.tail, _SIZE), set(listed), set[tuple[int, str]]()
         for part in copied.partials:
             if (chain := (_segment_of(part.name), part.name.rpartition("_sk")[2])) not in chains:
@@ -143,7 +149,7 @@ class WalCopy:
         return Offloaded.of(names, _SIZE)
 
     async def _copy(self, names: list[str], copied: dict[str, Blob | bytes]) -> bool:
-        """Whether the source still had them all."""
+        """Copy the named WAL objects, and return whether the source still had them all."""
         gone = []
 
         async def copy(name: str) -> None:

@@ -65,17 +65,17 @@ REPLICATION_ORIGINS_RANGE = (make_key(0x63, 0, 0, 0, 0, 0), make_key(0x64, 0, 0,
 
 
 def relation_map(spc: int, db: int) -> Halves:
-    """pg_filenode.map of a database, or of the shared relations: (1664, 0)."""
+    """Return the key of a database's pg_filenode.map. The shared relations have (1664, 0)."""
     return make_key(0, spc, db, 0, 0, 0)
 
 
 def relation_size(tag: RelTag) -> Halves:
-    """The size of a relation fork: u32 little-endian blocks."""
+    """Return the key of a relation fork's size, whose value is the blocks as a little-endian u32."""
     return make_key(0, tag.spc, tag.db, tag.rel, tag.fork, SIZE_BLOCK)
 
 
 def relation_exists(tag: RelTag) -> Halves:
-    """The entry of a relation fork in the relation directory."""
+    """Return the key of a relation fork's entry in the relation directory."""
     return make_key(_RELATION_DIRECTORY_V2, tag.spc, tag.db, tag.rel, tag.fork, 1)
 
 
@@ -99,7 +99,7 @@ def of_relations(key_hi: U64Array, key_lo: U64Array) -> np.ndarray:
 
 
 def slru_directory(kind: int) -> Halves:
-    """The segment numbers of an SLRU."""
+    """Return the key of an SLRU's list of segment numbers."""
     return make_key(1, kind, 0, 0, 0, 0)
 
 
@@ -114,12 +114,12 @@ def slru_page(kind: int, page: int) -> Halves:
 
 
 def slru_segment_size(kind: int, segment: int) -> Halves:
-    """The size of an SLRU segment: u32 little-endian pages."""
+    """Return the key of an SLRU segment's size, whose value is the pages as a little-endian u32."""
     return make_key(1, kind, 1, segment, 0, SIZE_BLOCK)
 
 
 def twophase_file(xid: int) -> Halves:
-    """The state of a prepared transaction; a full xid from Postgres 17 on."""
+    """Return the key of a prepared transaction's state. From Postgres 17 on, the xid is a full xid."""
     return make_key(2, 0, 0, xid >> 40, xid >> 32 & 0xFF, xid & 0xFFFF_FFFF)
 
 
@@ -129,7 +129,7 @@ def open_transaction_slot(number: int) -> Halves:
 
 
 def replication_origin(origin_id: int) -> Halves:
-    """The remote LSN of a replication origin: u64 big-endian, 0 = dropped."""
+    """Return the key of a replication origin's remote LSN, whose value is a big-endian u64, or 0 if it was dropped."""
     return make_key(0x63, 0, 0, 0, 0, origin_id)
 
 

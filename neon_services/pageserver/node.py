@@ -85,7 +85,10 @@ _RELOAD_PERIOD_S = 60.0
 
 
 async def _return_free_memory(memory: LayerMemory) -> None:
-    """Flushed layers leave holes in the heap, which only further ingest would fill."""
+    """Return free heap memory to the system periodically.
+
+    Flushed layers leave holes in the heap, which only further ingest would fill.
+    """
     while True:
         await asyncio.sleep(_TRIM_INTERVAL_S)
         if not memory.frozen_bytes:

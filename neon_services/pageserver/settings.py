@@ -180,7 +180,10 @@ def _keys(file: _File, path: Path, workdir: Path) -> tuple[KeyRing | None, KeyRi
 
 
 def _page_cache_bytes(file: _File, host_kb: int) -> int:
-    """The default is a 64th of the host's memory. Several processes divide it as they divide the memory for new WAL."""
+    """Return the size of the page cache, by default a 64th of the host's memory.
+
+    Several processes divide that as they divide the memory for new WAL.
+    """
     if file.page_cache_size != _BY_THE_HOST:
         return file.page_cache_size * 8192
     share = min(file.ephemeral_bytes_per_memory_kb or _WAL_SHARE, _WAL_SHARE) / 4

@@ -60,7 +60,7 @@ class Error(TypedDict):
 
 
 def error_body(status: int, message: str, code: str = "", request_id: str = "") -> Error:
-    """``request_id`` is the client's, and is replaced unless it is safe to repeat."""
+    """Return the body of an API error. The client's ``request_id`` is replaced unless it is safe to repeat."""
     return Error(
         request_id=request_id if _REQUEST_ID.fullmatch(request_id) else str(uuid.uuid4()),
         code=code or CODE_OF_STATUS.get(status) or CODE_OF_STATUS[status // 100 * 100],

@@ -28,12 +28,12 @@ class Rule(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def path(self) -> tuple[str, ...]:
-        """The four names."""
+        """Return the names of the database, schema, table and column."""
         return self.database_name, self.schema_name, self.table_name, self.column_name
 
 
 class CopyOrder(msgspec.Struct, frozen=True):
-    """``spec.copy``. The rest of the specification is that of a primary on the new, empty timeline."""
+    """The job's order in ``spec.copy``. The rest of the specification is that of a primary on the new, empty timeline."""
 
     source: dict[str, Any]  #: the specification of a primary on a disposable branch of the parent
     rules: list[Rule] | None = None  #: None: copy no rows

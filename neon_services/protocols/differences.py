@@ -24,7 +24,7 @@ class Position(TypedDict):
 
 
 class Journal(Generic[K]):
-    """A node's side, for any number of callers."""
+    """A node's record of changed entries, which serves any number of callers."""
 
     def __init__(self, name: str = "") -> None:
         self._name, self._number = name or secrets.token_hex(8), 0
@@ -32,7 +32,10 @@ class Journal(Generic[K]):
         self._changes: deque[set[K]] = deque(maxlen=_KEPT)
 
     def since(self, cursor: str, entries: Mapping[K, object]) -> tuple[Collection[K], Position]:
-        """The keys to list. The values are only compared, and must not be altered afterwards."""
+        """Return the keys to list for a cursor, and the new position.
+
+        The values are only compared, and must not be altered afterwards.
+        """
         before, self._entries = self._entries, entries
         changed = {key for key, value in entries.items() if before.get(key, self) != value}
         if len(before) + sum(key not in before for key in changed) > len(entries):
@@ -49,7 +52,7 @@ class Journal(Generic[K]):
 
 
 class Copy(Generic[V]):
-    """A caller's side, for one node and one request at a time."""
+    """A caller's copy of one node's entries, for one request at a time."""
 
     def __init__(self) -> None:
         self.cursor = ""
@@ -57,7 +60,7 @@ class Copy(Generic[V]):
         self._whole_count = 0
 
     def update(self, listed: Mapping[str, V], position: Mapping[str, Any]) -> list[V]:
-        """Take an answer; the old and the new values of what has changed."""
+        """Apply a response, and return the old and the new values of the changed entries."""
         before, is_partial = self.entries, position.get("is_partial")
         changed = {key: value for key, value in listed.items() if before.get(key) != value}
         self.entries = (before if is_partial else {key: before[key] for key in listed if key in before}) | changed

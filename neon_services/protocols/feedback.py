@@ -46,7 +46,7 @@ class PageserverFeedback:
     wal_needed_lsn: Lsn = INVALID_LSN  #: WAL below is needed neither for pages nor by replication slots; invalid: not known
 
     def pack(self) -> bytes:
-        """The blob. The last three are written only when they say something."""
+        """Encode the feedback. The last three fields are written only when they are set."""
         pairs = [
             (b"current_timeline_size", _U64.pack(self.current_timeline_size)),
             (b"ps_writelsn", _U64.pack(self.last_received_lsn)),

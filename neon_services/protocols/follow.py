@@ -249,7 +249,7 @@ class Facts(Struct, frozen=True):
 
 
 class Report(Struct, omit_defaults=True):
-    """A follower runs in a sandbox, so its words have limits."""
+    """A follower's status report. The follower runs in a sandbox, so the fields have limits."""
 
     state: State = "starting"
     message: _Text = ""  #: why it waits or has stopped

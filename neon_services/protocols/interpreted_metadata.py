@@ -78,7 +78,10 @@ class ClogTruncate(NamedTuple):
 
 
 class XactEnd(NamedTuple):
-    """The end of a transaction. ``xid`` is the transaction that ended, ``record_xid`` is the record's xid, and ``lsn`` its end."""
+    """The end of a transaction.
+
+    ``xid`` is the transaction that ended, ``record_xid`` is the record's xid, and ``lsn`` its end.
+    """
 
     xid: int
     info: int

@@ -83,9 +83,10 @@ def judge(
     mirror: MirrorStatus | Down | None = None,
     working: Set[tuple[str, str]] = frozenset(),
 ) -> Findings:
-    """``losses``: by timeline, how many of its objects the bucket has lost.
+    """Return the problems and notes that follow from the nodes' reports and the tenants' placements.
 
-    ``working``: by kind and ID, nodes that give no status here although other hosts reach them.
+    ``losses`` says, by timeline, how many of its objects the bucket has lost. ``working`` has, by kind and ID, the nodes that
+    give no status here although other hosts reach them.
     """
     found = Findings(nodes=list(map(_row, nodes)), tenants=len(tenants), timelines=sum(len(one.timelines) for one in tenants))
     failures = {(node.kind, node.id): failure for node in nodes if (failure := _failure(node))}
@@ -129,7 +130,7 @@ def _failure(node: NodeReport) -> tuple[Cause, str] | None:
 def _needed(
     nodes: Sequence[NodeReport], tenants: Sequence[Placement], failed: Set[tuple[str, int | str]]
 ) -> Set[tuple[str, int | str]]:
-    """The nodes whose work no other does."""
+    """Return the nodes whose work no other node can do."""
     if not failed:
         return set()
     needed: set[tuple[str, int | str]] = {(PAGESERVER, tenant.pageserver) for tenant in tenants}

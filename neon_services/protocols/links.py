@@ -66,7 +66,7 @@ async def knock(host: str, port: int, greeting: bytes, timeout_s: float) -> bool
 
 
 async def probe(address: str) -> bool | None:
-    """``knock`` for an address of a question. One that is malformed is silent."""
+    """Probe an address of a question with ``knock``. A malformed address counts as silent."""
     scheme, _, netloc = address.rpartition("://")
     try:
         outcome = await knock(*parse_host_port(netloc, what="address"), _GREETINGS.get(scheme, b""), _TIMEOUT_S)
@@ -85,7 +85,10 @@ class _Watched:
 
     @property
     def silent_s(self) -> float:
-        """The newest probe may have been sent just now."""
+        """Return how long the address has been silent.
+
+        The newest probe does not count, because it may have been sent just now.
+        """
         return max(self.unanswered - 1, 0) * PERIOD_S
 
 
@@ -108,7 +111,7 @@ class LinkWatch:
         return self._watched[address].silent_s if address in self._watched else 0
 
     def answer(self, question: Question) -> Answer:
-        """Waits for no probe."""
+        """Watch the question's addresses, and return the known state of the links without waiting for a probe."""
         self.watch(question.addresses)
         if question.entry >= self._entry or self._entry_kept_s <= 0:
             self._entry, self._entry_kept_s = question.entry, _ENTRY_KEPT_S

@@ -25,7 +25,7 @@ STORED_FILE = re.compile(
 
 
 class Target(msgspec.Struct, frozen=True):
-    """``spec.upgrade``."""
+    """The target of a major upgrade, in ``spec.upgrade``."""
 
     timeline_id: str
     in_place: bool = False  #: it will replace the old timeline, so nothing that this one does may be lost silently

@@ -30,7 +30,7 @@ class OidcSettings(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def is_private(url: str) -> bool:
-    """Whether secrets may be sent there."""
+    """Return whether secrets may be sent to the URL: it uses HTTPS, or HTTP on loopback."""
     try:
         parsed = URL(url)
     except ValueError:
@@ -39,7 +39,7 @@ def is_private(url: str) -> bool:
 
 
 def read_oidc_settings(path: Path, console_url: str = "") -> OidcSettings:
-    """``console_url`` is for a file that has none. Raises ConfigError."""
+    """Read and check the OIDC settings. ``console_url`` is the default for a file that has none. Raises ConfigError."""
     try:
         given = msgspec.json.decode(path.read_text(encoding="utf-8-sig"), type=dict[str, Any])
         settings = msgspec.convert({"console_url": console_url} | given, OidcSettings)

@@ -56,7 +56,7 @@ def block_keys(
     fork: npt.NDArray[np.integer],
     block: npt.NDArray[np.integer],
 ) -> tuple[U64Array, U64Array]:
-    """``relation_block`` for columns."""
+    """Return the keys of relation pages that are given as columns, like ``relation_block``."""
     wide_rel = rel.astype(np.uint64)
     hi = spc.astype(np.uint64) << np.uint64(40)
     hi |= db.astype(np.uint64) << np.uint64(8)

@@ -15,7 +15,7 @@ def is_personal(role: str) -> bool:
 
 
 def format_setting(logins: Mapping[str, int]) -> str:
-    """``logins``: the expiry in seconds since 1970, by role."""
+    """Format the setting from ``logins``, which maps each role to its expiry in seconds since 1970."""
     return ",".join(f"{name}={until}" for name, until in sorted(logins.items()))
 
 

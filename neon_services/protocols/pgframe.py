@@ -24,7 +24,10 @@ class FrameConnection(asyncio.BufferedProtocol):
     """Splits the byte stream into tagged messages and writes with back-pressure. Subclasses implement the hooks."""
 
     def __init__(self, fixed_buffer_bytes: int = 0) -> None:
-        """``fixed_buffer_bytes``: a buffer of this size, which grows before admitted() only for a message that needs it."""
+        """Create a connection.
+
+        With ``fixed_buffer_bytes`` the buffer has that size, and grows before admitted() only for a message that needs it.
+        """
         self.transport: asyncio.Transport | None = None
         self._fixed = fixed_buffer_bytes > 0
         self._buffer = bytearray(fixed_buffer_bytes or INITIAL_BUFFER)

@@ -38,7 +38,6 @@ class XLogData:
     data: memoryview | bytes
 
     def pack(self) -> bytes:
-        """The message."""
         return pack_xlog_data_header(self.start_lsn, self.wal_end_lsn, self.send_time_us) + bytes(self.data)
 
 
@@ -51,7 +50,6 @@ class InterpretedWal:
     payload: memoryview | bytes
 
     def pack(self) -> bytes:
-        """The message."""
         return pack_interpreted_header(self.streaming_lsn, self.commit_lsn) + bytes(self.payload)
 
 
@@ -64,7 +62,6 @@ class Keepalive:
     reply_requested: bool
 
     def pack(self) -> bytes:
-        """The message."""
         return _KEEPALIVE.pack(b"k", self.wal_end_lsn, self.send_time_us, self.reply_requested)
 
 
@@ -79,7 +76,6 @@ class StandbyStatus:
     reply_requested: bool = False
 
     def pack(self) -> bytes:
-        """The message."""
         return _STANDBY_STATUS.pack(
             b"r", self.write_lsn, self.flush_lsn, self.apply_lsn, self.reply_time_us, self.reply_requested
         )

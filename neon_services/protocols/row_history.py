@@ -47,7 +47,7 @@ class Live(Struct):
 
 
 class Order(Struct):
-    """``spec.history``."""
+    """The history job's order, in ``spec.history``."""
 
     #: "take_back" is an undo with the fields from ``commits`` on, which release 0.5.0 must refuse instead of ignoring them.
     kind: Literal["transactions", "transaction", "undo", "take_back", "diff", "columns"]

@@ -76,7 +76,7 @@ class MembershipConfiguration:
         return any(member.node_id == node_id for member in (*self.members, *(self.new_members or ())))
 
     def pack(self) -> bytes:
-        """MCONF."""
+        """Encode the configuration as the protocol's MCONF field."""
         return _U32.pack(self.generation) + _pack_members(self.members) + _pack_members(self.new_members or ())
 
     def to_json(self) -> dict[str, Any]:
@@ -134,7 +134,7 @@ def _pack_members(members: tuple[SafekeeperId, ...]) -> bytes:
 
 
 def pack_term_history(history: TermHistory) -> bytes:
-    """TH."""
+    """Encode a term history as the protocol's TH field."""
     return _U32.pack(len(history)) + b"".join(_TERM_LSN.pack(*entry) for entry in history)
 
 
@@ -158,7 +158,7 @@ class ProposerGreeting:
 
 @dataclass(frozen=True, slots=True)
 class VoteRequest:
-    """Please promise me this term."""
+    """A proposer's request for a vote in this term."""
 
     generation: int
     term: int
@@ -169,7 +169,7 @@ class VoteRequest:
 
 @dataclass(frozen=True, slots=True)
 class ProposerElected:
-    """I lead this term; my log has this history; I shall stream to you from this position."""
+    """The leader's announcement of its term, its log's history, and the position from which it will stream."""
 
     generation: int
     term: int

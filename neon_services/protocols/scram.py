@@ -58,7 +58,7 @@ class Keys:
 
     @classmethod
     def of(cls, password: str, salt: bytes, iterations: int) -> Self:
-        """Takes milliseconds of processor time."""
+        """Derive the keys from a password. This takes milliseconds of CPU time."""
         salted = hashlib.pbkdf2_hmac("sha256", prepare_password(password), salt, iterations)
         return cls(_hmac(salted, b"Client Key"), _hmac(salted, b"Server Key"))
 
@@ -98,7 +98,7 @@ class ScramServer:
     """The server's side of one exchange: offer ``mechanisms``, send what ``challenge`` returns, then ``check`` the proof."""
 
     def __init__(self, verifier: Verifier, binding: bytes | None) -> None:
-        """``binding``: the hash of the TLS certificate that the client has seen, if there is one."""
+        """Start an exchange. ``binding`` is the hash of the TLS certificate that the client has seen, if there is one."""
         self._verifier, self._binding = verifier, binding
         self.mechanisms = (MECHANISM,) if binding is None else (BOUND_MECHANISM, MECHANISM)
         self._nonce, self._channel, self._said = "", b"", b""

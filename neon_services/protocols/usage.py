@@ -35,15 +35,15 @@ class Counters(Struct, frozen=True, omit_defaults=True):
         return Counters(*(min(max(value, 0), AMOUNT_MAX) for value in map(how, astuple(self), astuple(other))))
 
     def plus(self, other: "Counters") -> "Counters":
-        """The sums."""
+        """Return the sum of each counter."""
         return self._combine(other, operator.add)
 
     def beyond(self, other: "Counters") -> "Counters":
-        """The differences; 0 where the other is ahead."""
+        """Return the difference of each counter, or 0 where ``other`` is ahead."""
         return self._combine(other, operator.sub)
 
     def at_least(self, other: "Counters") -> "Counters":
-        """The maxima."""
+        """Return the maximum of each counter."""
         return self._combine(other, max)
 
 

@@ -53,7 +53,7 @@ class AccessConfig:
 
 
 def add_access_options(add: Any) -> None:
-    """Declare them; ``add`` is the parser's ``add_argument``."""
+    """Declare the authentication and TLS options. ``add`` is the parser's ``add_argument``."""
     path, address = {"metavar": "PATH"}, {"metavar": "HOST:PORT"}
     add(
         "--listen-pg-tenant-only",

@@ -146,7 +146,7 @@ class BrokerLoops:
         return [supervise(what, partial(self._again, loop, what)) for what, loop in loops.items()]
 
     async def _again(self, loop: Callable[[], Awaitable[None]], what: str) -> None:
-        """Run a loop for ever: a broker that is not there is no failure of ours."""
+        """Run a loop again whenever it ends, until cancelled. An unreachable broker is not a failure of this safekeeper."""
         failing = False
         while True:
             started = time.monotonic()

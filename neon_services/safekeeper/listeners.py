@@ -27,7 +27,7 @@ ApplicationFactory = Callable[[HttpAccess | None], web.Application]
 
 
 class Listeners:
-    """Opens and closes them."""
+    """Opens and closes the safekeeper's listening sockets."""
 
     def __init__(self, config: SafekeeperConfig) -> None:
         """Read keys and certificates. Raises ConfigError."""

@@ -48,7 +48,10 @@ def must_save(acceptor: Acceptor, segment_size: int, since_saved_s: float, save_
 
 
 def removal_horizon(timeline: Timeline, *, walsenders_keep_horizon: bool) -> Lsn:
-    """WAL below is needed by nobody. Only saved positions count: those in memory may be lost."""
+    """Return the LSN below which local WAL is no longer needed.
+
+    Only saved positions count, because those in memory may be lost.
+    """
     state = timeline.acceptor.state
     horizon = min(state.remote_consistent_lsn, state.backup_lsn, state.commit_lsn, timeline.acceptor.flush_lsn)
     if walsenders_keep_horizon:
@@ -66,7 +69,10 @@ def removal_waits_for_save(acceptor: Acceptor, segment_size: int) -> bool:
 
 
 def _shrink_if_idle(timeline: Timeline) -> None:
-    """A spare segment and the zeros of the last one take up to 32 MiB, and most timelines are idle."""
+    """Free an idle timeline's spare segment and the zeros of its last one.
+
+    They take up to 32 MiB, and most timelines are idle.
+    """
     if timeline.computes or timeline.wal_users > len(timeline.senders):
         timeline.written_at = time.monotonic()
     elif not timeline.store.is_shrunk and time.monotonic() >= timeline.written_at + SHRINK_AFTER_S:

@@ -103,7 +103,10 @@ class MigrationDriver:
                 outcome = None
 
     async def complete(self, mconf: MembershipConfiguration) -> list[int]:
-        """Give the timeline to members that lack it, for a quorum was enough until now; those that do not have it yet."""
+        """Copy the timeline to members that lack it, because a quorum was enough until now.
+
+        Return the members that still lack it.
+        """
         return [member.node_id for member in mconf.members if not await self._ensure_copy(member, mconf)]
 
     async def _ensure_copy(self, member: SafekeeperId, mconf: MembershipConfiguration) -> bool:
@@ -139,7 +142,10 @@ class MigrationDriver:
         return await (await self._peer(node)).request(method, path, body, timeout_s)
 
     async def _peer(self, node: SafekeeperId) -> PeerClient:
-        """The safekeeper, once it has proved that it is the one. Raises PeerError or MigrationConflict."""
+        """Return a safekeeper's client, after checking that the address has the expected id.
+
+        Raises PeerError or MigrationConflict.
+        """
         known = self._known.get(node.node_id)
         if known is None:
             known = self._access.client(self._session, self._file.addresses[node.node_id].http_url)

@@ -44,7 +44,7 @@ class PeerStatus:
 
     @property
     def rank(self) -> tuple[int, int, int, int]:
-        """The higher, the better a donor."""
+        """Return a key by which a better donor sorts higher."""
         return self.last_log_term, self.flush_lsn, self.term, self.commit_lsn
 
     @classmethod
@@ -139,7 +139,7 @@ class PeerClient:
             raise PeerError(f"{method} {self.url}{path}: {str(error) or type(error).__name__}") from error
 
     async def status(self, ttid: TenantTimelineId) -> PeerStatus:
-        """The timeline there. Raises PeerError."""
+        """Return the peer's status of a timeline. Raises PeerError."""
         path = timeline_path(ttid)
         try:
             return PeerStatus.from_json(await self.request("GET", path))

@@ -43,7 +43,7 @@ FEEDBACK_S = 0.1  # so often at most computes hear of the progress of pageserver
 
 
 class Timeline(TimelineStorage):
-    """See the module's text. Make it with ``Timeline.open``."""
+    """One timeline on this safekeeper, with its acceptor, its files and its connections. Create it with ``Timeline.open``."""
 
     def __init__(self, node_id: int, directory: Path, control: ControlFile, *, sync: bool) -> None:
         super().__init__(directory, control, sync=sync)
@@ -126,16 +126,16 @@ class Timeline(TimelineStorage):
             self.changed()
 
     def append(self, connection: ProposerConnection, message: AppendRequest) -> list[AcceptorMessage]:
-        """``run`` for an append, which nobody can see before it is flushed: there is nothing to tell anybody."""
+        """Handle an append like ``run``, but notify no waiter, because an append is invisible until it is flushed."""
         if self.cancelled:
             raise Cancelled(f"timeline {self.ttid} is being deleted or shut down")
         self.store.revoke_lane()
         return run(self.acceptor.append_request(connection, message), self.perform)
 
     def flush(self, connection: ProposerConnection, answer: Callable[[AcceptorMessage], None]) -> None:
-        """``run`` for the end of a batch, of which no byte is in memory only afterwards.
+        """End a batch of appends like ``run``. Afterwards none of its bytes is only in memory.
 
-        The proposer is answered first, for commits wait for it.
+        The proposer is answered first, because commits wait for it.
         """
         if self.cancelled:
             raise Cancelled(f"timeline {self.ttid} is being deleted or shut down")
@@ -175,7 +175,7 @@ class Timeline(TimelineStorage):
         return min((sender.max_delay_s for sender in self.senders.values()), default=BUSY_DELAY_S)
 
     def reader_delay_changed(self) -> None:
-        """Tell those who take appends that ``reader_delay_s`` is another one."""
+        """Tell the WAL receivers that ``reader_delay_s`` has changed."""
         for receiver in self.receivers.values():
             receiver.reader_delay_changed()
 
@@ -235,7 +235,7 @@ class Timeline(TimelineStorage):
 
     @contextlib.asynccontextmanager
     async def residence(self) -> AsyncIterator[None]:
-        """The WAL is on this disk while the context lasts; an evicted timeline is brought back first.
+        """Keep the WAL on this disk inside the context. An evicted timeline is downloaded first.
 
         Raises NeonError when that fails or takes longer than 30 s; OSError.
         """
@@ -288,7 +288,7 @@ class Timeline(TimelineStorage):
     # -- feedback
 
     def pageserver_feedback(self, feedback: PageserverFeedback) -> None:
-        """A pageserver's progress: remember it and hand it on to the connected computes."""
+        """Record a pageserver's progress, and forward it to the connected computes."""
         metrics.RECEIVED_PS_FEEDBACKS.inc()
         self.ps_feedback_count += 1
         self.last_ps_feedback = feedback
@@ -305,7 +305,10 @@ class Timeline(TimelineStorage):
             self._hand_on_feedback()
 
     def _hand_on_feedback(self) -> None:
-        """Computes use it to slow down, and to show it: each message of it costs them more than a commit."""
+        """Forward unsent pageserver feedback at a limited rate.
+
+        Computes use it for backpressure and display, and each message costs them more than a commit.
+        """
         unsent, self._unsent_feedback = self._unsent_feedback, {}
         self._feedback_rests = bool(unsent)
         if unsent:
@@ -319,7 +322,7 @@ class Timeline(TimelineStorage):
                     receiver.send(receiver.pack(response))
 
     def standby_feedback_changed(self) -> None:
-        """A replica reported or left: what all of them need goes into the next answer to the compute."""
+        """Recompute the replicas' combined feedback for the next response to the compute, after a replica reported or left."""
         self.store.revoke_lane()  # the answers that it sends have the old feedback in them
         self.acceptor.standby_feedback = aggregate_standby_feedback(list(self.senders.values()))
 

@@ -53,7 +53,7 @@ _COUNTERS: tuple[tuple[str, str, Callable[[Timeline], float]], ...] = (
 
 
 class TimelineCollector(Collector):
-    """Registered once per process."""
+    """Collects the metrics of the timelines. Register it once per process."""
 
     def __init__(self, timelines: Timelines) -> None:
         self._timelines = timelines

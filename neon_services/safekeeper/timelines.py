@@ -107,7 +107,7 @@ class Timelines:
         self._register(timeline)
 
     def _register(self, timeline: Timeline) -> None:
-        """An opened timeline becomes one of ours."""
+        """Add an opened timeline to this safekeeper's timelines."""
         timeline.on_change = self._changed
         timeline.store.on_segment = self._segment_begun
         if self.storage is not None:
@@ -270,7 +270,7 @@ class Timelines:
     # -- deleting
 
     def delete(self, ttid: TenantTimelineId) -> bool:
-        """Remove the timeline and remember it. Whether there was anything to remove. Raises OSError."""
+        """Remove the timeline and remember its deletion. Return whether there was anything to remove. Raises OSError."""
         self._add_tombstone(ttid, None)
         if existed := self._remove(ttid):
             self._remove_if_empty(ttid.tenant_id)
@@ -327,7 +327,10 @@ class Timelines:
             directory.rmdir()
 
     def drop_lost(self, timeline: Timeline) -> bool:
-        """Forget a timeline whose directory somebody has deleted, for what is written to it is nowhere. Whether it was so."""
+        """Drop a timeline whose directory was deleted from outside, because writes to it would be lost.
+
+        Return whether it was dropped.
+        """
         if timeline.directory.exists():
             return False
         log.error("timeline %s is lost: %s is gone", timeline.ttid, timeline.directory)

@@ -9,7 +9,10 @@ _SAMPLES_MAX = 256
 
 
 class UploadLag:
-    """Merging samples keeps the earlier time, so the age is never too low. It begins at 0 after a restart."""
+    """Tracks the age of WAL that is not uploaded yet.
+
+    Merging samples keeps the earlier time, so the age is never too low. It begins at 0 after a restart.
+    """
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, Lsn]] = deque()  # since when commits up to an LSN have waited

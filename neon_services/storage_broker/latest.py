@@ -13,7 +13,7 @@ MAX_INFOS = 100_000
 
 
 class LatestInfos:
-    """``clock`` gives monotonic seconds."""
+    """The latest info of each safekeeper about each timeline. ``clock`` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float], max_infos: int = MAX_INFOS) -> None:
         self._clock = clock
@@ -22,7 +22,7 @@ class LatestInfos:
         self._safekeeper_ids: set[int] = set()
 
     def record(self, ttid: TenantTimelineId, safekeeper_id: int, payload: bytes) -> None:
-        """A safekeeper's SafekeeperTimelineInfo, encoded, has come."""
+        """Store a safekeeper's encoded SafekeeperTimelineInfo."""
         key, now = (ttid, safekeeper_id), self._clock()
         self._infos[key] = (now, payload)
         self._infos.move_to_end(key)

@@ -72,7 +72,7 @@ class _Wanted:
 
     @property
     def ttid(self) -> TenantTimelineId | None:
-        """The one timeline, if one is meant."""
+        """Return the timeline if the query names exactly one, else None."""
         if self._tenant_id is None or self._timeline_id is None:
             return None
         return TenantTimelineId(self._tenant_id, self._timeline_id)
@@ -85,14 +85,13 @@ class _Wanted:
 
 
 class RestApi:
-    """The endpoints."""
+    """The handlers of the broker's JSON API."""
 
     def __init__(self, service: BrokerService) -> None:
         self._service = service
         self._streams = 0
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
-        """Register everything."""
         router.add_get("/v1/timelines", self.timelines)
         router.add_get("/v1/timelines/subscribe", self.subscribe, allow_head=False)
 

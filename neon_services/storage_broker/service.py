@@ -72,7 +72,10 @@ class BrokerService:
             self._publishers.pop().reschedule(0)
 
     async def _admit(self, context: grpc.aio.ServicerContext) -> None:
-        """End the call of a stranger. Services show their tokens to whom the broker's messages name."""
+        """Abort the call of an unauthenticated client.
+
+        Services present their tokens to the addresses that the broker's messages name.
+        """
         if self._keys is None or not self._keys.asks:
             return
         headers = dict(context.invocation_metadata() or ())

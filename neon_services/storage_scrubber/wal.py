@@ -37,7 +37,7 @@ async def check_wal(remote: RemoteStorage, ttid: TenantTimelineId, pages_lsn: Ls
 
 
 async def _first_header(wal: RemoteWal, names: list[str]) -> framing.PageHeader | None:
-    """Every segment begins with its size and the system's id; as the first one says that can be read."""
+    """Return the header of the first readable segment, which has the segment size and the system's id, or None."""
     for name in names:
         if piece_start(name) is not None:
             continue
@@ -64,7 +64,7 @@ class _Check:
         self._next: int | None = None
 
     async def segment(self, segment: int) -> None:
-        """The next full segment that is there."""
+        """Check the next full segment that exists, and report any missing segments before it."""
         begin, end = Lsn(segment * self._size), Lsn((segment + 1) * self._size)
         if self._next is not None and segment != self._next:
             what = f"missing, as are all up to {segment_file_name(segment, self._size)}"
@@ -74,7 +74,10 @@ class _Check:
         self._scanner, self._before = await self._follow([(segment_file_name(segment, self._size), begin, end)], self._scanner)
 
     async def partial(self, part: PartialObject) -> None:
-        """An incomplete segment behind the last full one. Only what was committed there is sure to continue it."""
+        """Check a partial segment after the last full one.
+
+        Only WAL that was committed there is sure to continue the full segment.
+        """
         begin, scanner = Lsn(part.flush_lsn - 1 - (part.flush_lsn - 1) % self._size), None
         if self._scanner is not None and self._scanner.position >= begin and part.commit_lsn >= begin:
             start = first_wal(self._before, begin - self._size)
@@ -83,7 +86,7 @@ class _Check:
         await self._follow(part.pieces(self._size), scanner)
 
     def loose(self, part: PartialObject, usable_end: Lsn) -> None:
-        """A piece with WAL that no usable object has."""
+        """Report a piece whose WAL is in no usable object."""
         self._damaged(part.name, "the object that it continues is missing", usable_end, part.flush_lsn)
 
     async def _follow(self, pieces: list[tuple[str, Lsn, Lsn]], before: WalScanner | None) -> tuple[WalScanner | None, bytes]:

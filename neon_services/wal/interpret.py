@@ -118,7 +118,7 @@ class _Data:
         self._size = len(blob)
 
     def add(self, part: bytes) -> int:
-        """Append; its offset."""
+        """Append bytes, and return their offset."""
         offset = self._size
         self._parts.append(part)
         self._size += len(part)

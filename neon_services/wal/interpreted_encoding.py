@@ -82,7 +82,7 @@ class _Varints:
         self.size: I64Array = width + 1 if present is None else np.where(present, width + 1, 0)
 
     def write(self, out: "_Scattered", places: I64Array) -> I64Array:
-        """Write tag and number; the places behind."""
+        """Add the tags and numbers at these offsets, and return the offsets after them."""
         present = slice(None) if self._present is None else self._present
         out.add(places[present], self.values[present], self._width[present], self._tag)
         return places + self.size
@@ -100,7 +100,10 @@ class _Scattered:
         self._tags.append(tag)
 
     def write(self, out: np.ndarray) -> None:
-        """Byte by byte of all numbers, least significant first; each but the last of a number says that more follow."""
+        """Write all numbers as varints, one byte of each at a time, least significant first.
+
+        Each byte but a number's last has the continuation bit.
+        """
         at, values, width = (np.concatenate(column) for column in zip(*self._columns, strict=True))
         out[at] = np.repeat(np.array(self._tags, np.uint8), [len(places) for places, _, _ in self._columns])
         at = at + 1

@@ -161,7 +161,10 @@ class TenantPools:
     """
 
     def __init__(self, make_pool: Callable[[int], RedoPool], *, idle_s: float = 60.0, most_idle: int = 32) -> None:
-        """``make_pool`` gets a Postgres major. Pools without work end after ``idle_s``, or when there are more of them."""
+        """Create the pools lazily with ``make_pool``, which gets a Postgres major.
+
+        Idle pools end after ``idle_s``, or when there are more than ``most_idle``.
+        """
         self._make_pool = make_pool
         self._idle_s = idle_s
         self._most_idle = most_idle
@@ -187,7 +190,10 @@ class TenantPools:
             use.ended_at = time.monotonic()
 
     async def end_idle(self) -> None:
-        """Close the pools that have been idle for too long, or exceed the number of idle pools. Call this about once a second."""
+        """Close the pools that have been idle for too long, or exceed the number of idle pools.
+
+        Call this about once a second.
+        """
         idle = sorted((key for key, use in self._uses.items() if not use.calls), key=lambda key: -self._uses[key].ended_at)
         oldest = time.monotonic() - self._idle_s
         over = [key for place, key in enumerate(idle) if place >= self._most_idle or self._uses[key].ended_at < oldest]

@@ -78,7 +78,7 @@ class ThreadRedo:
             return self._seen.frames > before.frames
 
     async def end_helpers(self) -> None:
-        """Reads under way fall back to ``RedoPool``."""
+        """End all helpers of this pool. Reads in progress fall back to ``RedoPool``."""
         async with self._changing:
             _library().redo_pool_remove_all(self.address)
             while self._helpers:
@@ -121,7 +121,9 @@ class ThreadRedoPools:
         most_idle: int = 32,
         inline: bool = False,
     ) -> None:
-        """``start_helper`` gets a Postgres major. Helpers without work end after ``idle_s``, or beyond ``most_idle`` pools.
+        """Start helpers lazily with ``start_helper``, which gets a Postgres major.
+
+        Idle helpers end after ``idle_s``, or beyond ``most_idle`` pools.
 
         With ``inline``, threads apply the most frequent records themselves (postgres_ext/inline_redo/inline_redo.h).
         """

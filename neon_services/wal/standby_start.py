@@ -38,7 +38,10 @@ class Running:
     locks: Sequence[tuple[int, int, int]] = ()  #: xid, database, relation
 
     def records(self, next_xid: int) -> list[tuple[int, int, bytes]]:
-        """The list comes first, because it resets what the standby knows of overflowed subtransactions."""
+        """Return the WAL records that describe the open transactions.
+
+        The list of running xids comes first, because it resets what the standby knows of overflowed subtransactions.
+        """
         xids, oldest = self.xids, next(iter(self.xids), next_xid)
         listed = struct.pack(f"<ii?3xIII{len(xids)}I", len(xids), 0, False, next_xid, oldest, self.latest_completed, *xids)
         records = [(STANDBY, _RUNNING_XACTS, listed)]

@@ -35,7 +35,7 @@ class WalWriter:
         return self.end_lsn - self._taken_lsn
 
     def put_page(self, tag: RelTag, block: int, page: bytes) -> None:
-        """The page is so from here on (XLOG_FPI)."""
+        """Write a full-page image (XLOG_FPI)."""
         self._put(seal_record(XLOG, FPI, image_body(tag, block, page), prev_lsn=self._previous_lsn))
 
     def put_unlogged_page(self, tag: RelTag, block: int, page: bytes) -> None:
@@ -47,7 +47,7 @@ class WalWriter:
         self._put(seal_record(LOGICAL_MESSAGE, 0, body, prev_lsn=self._previous_lsn))
 
     def put_file(self, path: str, content: bytes) -> None:
-        """An aux file has this content from here on; none: it is gone."""
+        """Write a record that sets an aux file's content. Empty content deletes the file."""
         self._put(self._message(path, content))
 
     def end_after_file(self, path: str, size: int) -> Lsn:

@@ -50,7 +50,7 @@ class Owner(Protocol):
         """Stop reading from Postgres, or go on."""
 
     def fail(self, error: BaseException) -> None:
-        """The process cannot go on."""
+        """End the process with a fatal error."""
 
 
 class _MemberLane(Lane):
@@ -113,7 +113,7 @@ class ProposerLanes:
         self._selector.before_wait.append(self.grant)
 
     def close(self) -> None:
-        """The C code runs no more."""
+        """Detach all lanes, so that the C code no longer runs."""
         self._granted = False
         self._selector.before_wait.remove(self.grant)
         for lane in (self.postgres, *self.members):
@@ -128,7 +128,10 @@ class ProposerLanes:
             lane.revoke()
 
     def grant(self) -> None:
-        """Give the C code the current state and let it run, if WAL is streaming. Call this before each wait of the event loop."""
+        """Give the C code the current state and let it run, if WAL is streaming.
+
+        Call this before each wait of the event loop.
+        """
         self._granted = False
         self.revoke()
         owner, c, ring, connection = self._owner, self.c, self._owner.ring, self.postgres.connection

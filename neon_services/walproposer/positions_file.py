@@ -23,7 +23,7 @@ class PositionsFile:
             self._words = memoryview(mmap.mmap(file.fileno(), _BYTES)).cast("Q")
 
     def write(self, shards: Collection[PageserverFeedback]) -> None:
-        """Say what all these shards have."""
+        """Store the shards' lowest LSNs and their total logical size."""
         self._words[0] = min((shard.disk_consistent_lsn for shard in shards), default=0)
         self._words[1] = min((shard.remote_consistent_lsn for shard in shards), default=0)
         self._words[2] = sum(shard.current_timeline_size for shard in shards)

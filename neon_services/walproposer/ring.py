@@ -55,7 +55,10 @@ class WalRing:
         self.end = Lsn(self.end + length)
 
     def views(self, begin: Lsn, end: Lsn) -> tuple[memoryview, ...]:
-        """Return one or two views of the bytes [begin, end). They change when the ring wraps around: use or copy them at once."""
+        """Return one or two views of the bytes [begin, end).
+
+        They change when the ring wraps around: use or copy them at once.
+        """
         if not self.start <= begin <= end <= self.end:
             held = f"{format_lsn(self.start)}..{format_lsn(self.end)}"
             raise NeonError(f"WAL {format_lsn(begin)}..{format_lsn(end)} is not in the ring, which holds {held}")

@@ -48,16 +48,16 @@ class Owner(Protocol):
     links: list["SafekeeperLink"]
 
     def acknowledged(self, link: "SafekeeperLink", moved: bool) -> None:
-        """An AppendResponse was taken in; ``moved``: and commit_lsn with it."""
+        """Handle a processed AppendResponse. ``moved`` says whether it advanced commit_lsn."""
 
     def member_changed(self, link: "SafekeeperLink") -> None:
-        """The member's phase changed, or that of the proposer."""
+        """Handle a change of the member's phase or of the proposer's."""
 
     def pump(self, slot: int) -> None:
         """Send what is due to this member."""
 
     def fail(self, error: BaseException) -> None:
-        """The process cannot go on."""
+        """End the process with a fatal error."""
 
 
 class _Client(pgclient.PgClient):

@@ -60,7 +60,7 @@ async def _leading_term(config: WalProposerConfig, slot: int) -> int | None:
 
 
 def remember(path: Path, term: int) -> None:
-    """We were elected in this term. Blocking."""
+    """Durably store the term in which this proposer was elected. This call blocks."""
     try:
         replace_durably(path, str(term).encode())
     except OSError as error:

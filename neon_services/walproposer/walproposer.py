@@ -100,7 +100,7 @@ class WalProposer:
             self.fail(error)
 
     def fail(self, error: BaseException) -> None:
-        """The process cannot go on; the first cause counts."""
+        """End the process with a fatal error. Only the first error counts."""
         if not self.ended.done():
             self.ended.set_exception(error)
 
@@ -263,7 +263,7 @@ class WalProposer:
     # -- Postgres
 
     def on_wal(self) -> None:
-        """New WAL is in the ring."""
+        """Send the ring's new WAL to the safekeepers."""
         for link in self.links:
             self.pump(link.slot)
         self.check_room()
@@ -304,7 +304,7 @@ class WalProposer:
             postgres.resume()
 
     def _check_giant_record(self) -> None:
-        """A record larger than the ring is never acknowledged before its end: make the ring larger."""
+        """Grow the ring if a record is larger than it, because a record is never acknowledged before its end."""
         ring = self.ring
         if ring is None or self._full_since_s is None or self._loop.time() - self._full_since_s < TICK_S:
             return
@@ -328,13 +328,13 @@ class WalProposer:
             self.broadcast_commit()
 
     def broadcast_commit(self) -> None:
-        """Safekeepers, and through them pageservers, learn commit_lsn soon when no append carries it."""
+        """Send commit_lsn to safekeepers that lack it, so that they and pageservers learn it when no append carries it."""
         for link in self.links:
             if link.member.phase is MemberPhase.ACTIVE and link.member.told_commit_lsn < self.core.commit_lsn:
                 link.heartbeat()
 
     async def _tick(self) -> None:
-        """Heartbeats, silence, reports."""
+        """Send heartbeats, check for silent connections and emit reports, until cancelled."""
         last_second_s = self._loop.time()
         while True:
             await asyncio.sleep(min(TICK_S, self.config.reconnect_timeout_s))

@@ -41,7 +41,7 @@ class AppendWindow:
 
     @property
     def open_bytes(self) -> int:
-        """Small appends wait for an answer when so much WAL is unacknowledged."""
+        """Return how much WAL may be unacknowledged before small appends wait for a response."""
         return self.size_bytes if self.slow_s >= self.open_after_s else 0
 
     def has_room(self, member: Member) -> bool:
@@ -50,12 +50,12 @@ class AppendWindow:
         return max(0, member.sent_lsn - member.flush_lsn) < self.open_bytes
 
     def sending(self, begin_lsn: Lsn, now_s: float) -> None:
-        """An append with WAL from this position on is about to be written."""
+        """Start to time an append that is about to be written, unless one is being timed."""
         if not self.timed_lsn:
             self.timed_lsn, self.timed_at_s = begin_lsn, now_s
 
     def answered(self, member: Member, flush_lsn: Lsn, now_s: float) -> float | None:
-        """The safekeeper has acknowledged this position; the round trip of the timed append if that ends it."""
+        """Record an acknowledgement. Return the timed append's round-trip time if this acknowledges it, else None."""
         # a position beyond sent_lsn follows a WAL switch record, and covers appends that have not arrived
         if not INVALID_LSN < self.timed_lsn < flush_lsn <= member.sent_lsn:
             return None
@@ -65,5 +65,8 @@ class AppendWindow:
         return took_s
 
     def disconnected(self) -> None:
-        """The timed append will not be answered. The safekeeper is as far away as before."""
+        """Stop timing the append, which will not be answered.
+
+        The latency estimate stays, because the safekeeper is as far away as before.
+        """
         self.timed_lsn = INVALID_LSN

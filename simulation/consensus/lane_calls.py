@@ -88,16 +88,22 @@ class CommitCode:
         self.appends: list[tuple[int, AppendRequest]] = []
 
     def set_window(self, slot: int, open_bytes: int, *, awaiting: bool) -> None:
-        """Tell it what decides whether small appends wait. The round trips that it times by the real clock are not used."""
+        """Give the C code the window that decides whether small appends wait.
+
+        The round trips that it times by the real clock are not used.
+        """
         member = self.state.members[slot]
         member.window_bytes, member.awaiting = open_bytes, awaiting
 
     def take_answer(self, slot: int, received: bytes, *, sends: bool) -> bool:
-        """Offer it an acknowledgement. False when it did nothing. ``sends``: it may send appends."""
+        """Offer the C code an acknowledgement. Return False if it did nothing. With ``sends`` it may send appends."""
         return self._call("proposer_lane_take_answers", ctypes.addressof(self.state.members[slot]), received, sends=sends)
 
     def take_wal(self, received: bytes, *, sends: bool) -> bool:
-        """Offer it WAL of Postgres, which it puts into the ring. False when it did nothing. ``sends``: it may send appends."""
+        """Offer the C code WAL of Postgres to put into the ring.
+
+        Return False if it did nothing. With ``sends`` it may send appends.
+        """
         return self._call("proposer_lane_take_wal", ctypes.addressof(self.state.c), received, sends=sends)
 
     def _call(self, name: str, address: int, received: bytes, *, sends: bool) -> bool:

@@ -143,11 +143,11 @@ class ModelStorage:
         return self.wal.read(begin, end)
 
     def stale_bytes_behind(self, lsn: Lsn) -> int | None:
-        """A model log has nothing behind its end."""
+        """Return None, because a model log has no bytes after its end."""
         return None
 
     def states_after_power_loss(self) -> list[AcceptorState]:
-        """The states that a loss of power now may leave, one of them."""
+        """Return the states of which a power loss now would leave one."""
         return [self.state]
 
     def durable_bytes(self, begin: Lsn, end: Lsn) -> bytes:

@@ -181,7 +181,7 @@ class RealStorage:
         return None
 
     def states_after_power_loss(self) -> list[AcceptorState]:
-        """The states that a loss of power now may leave, one of them. Raises CorruptionError when one is unreadable."""
+        """Return the states of which a power loss now would leave one. Raises CorruptionError if one is unreadable."""
         directory = self.file_system.find(TIMELINE, durable=True)
         if not isinstance(directory, SimulatedDirectory):
             return []

@@ -121,7 +121,7 @@ class SimulatedSafekeeper:
             self._open()
 
     def _open(self) -> None:
-        """The timeline was loaded."""
+        """Create the acceptor for the timeline that was just loaded."""
         world = self.world
         self.lanes.clear()
         self.acceptor = world.kinds.acceptor(self.node_id, world.ttid, self.storage.state, self.storage.wal)

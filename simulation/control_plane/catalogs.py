@@ -16,7 +16,7 @@ class Roles:
         return Roles(dict(self.verifiers), dict(self.outcomes))
 
     def stored(self) -> dict[str, Any]:
-        """A pageserver's answer."""
+        """Return the roles as a pageserver's catalog response."""
         plain = {"can_login": True, "superuser": False, "reaches_host": False, "valid_until": None}
         return {"roles": [plain | {"name": name, "verifier": text} for name, text in self.verifiers.items()], "databases": []}
 

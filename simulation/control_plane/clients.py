@@ -158,7 +158,7 @@ class Clients:
             await self._ask("POST", f"/{project_id}/recover", None, told)
 
     async def _purge_project(self) -> None:
-        """An operator's request."""
+        """Purge a deleted project, as an operator would."""
         if (chosen := self._project(deleted=True)) is not None:
             await self.world.ask("DELETE", f"/control/v1/project/{chosen[0]}")
 

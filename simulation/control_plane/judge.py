@@ -68,7 +68,7 @@ class Judge:
         return self.states[-1]
 
     def was(self, since: int, holds: Callable[[State], bool]) -> bool:
-        """Whether something was decided after an entry."""
+        """Return whether the condition holds in any state from entry ``since`` on."""
         return any(holds(state) for state in self.states[since:])
 
     def shared_an_entry(self, since: int, what: str) -> bool:
@@ -169,7 +169,7 @@ class Judge:
     # -- what nodes do
 
     def attached(self, node: "Pageserver", tenant: str, generation: int) -> None:
-        """A pageserver attaches a tenant."""
+        """Check a pageserver's attachment of a tenant."""
         holder = self._attached.setdefault((tenant, generation), node)
         if holder is not node:
             text = "%s attaches tenant %s with generation %d, which %s has"
@@ -180,7 +180,7 @@ class Judge:
         self._attached_s.setdefault((tenant, generation), self.world.clock.now)
 
     def sent_away(self, process: "Process", pageserver: str, tenant: str) -> None:
-        """A control plane tells a pageserver to forget a tenant."""
+        """Check a control plane's request that a pageserver detach a tenant."""
         project = next((project for project in process.log.state.projects.values() if project.tenant == tenant), None)
         if project is None or project.deleting:
             return
@@ -198,7 +198,7 @@ class Judge:
                 world.fail("computes know the new pageserver", text, process.host, pageserver, tenant, endpoint_id)
 
     def timeline_deleted(self, node: Node, tenant: str, timeline: str) -> None:
-        """A node is told to delete a timeline."""
+        """Check a request that a node delete a timeline."""
         project = self.project_of(tenant)
         if project is None:
             return
@@ -211,12 +211,12 @@ class Judge:
             self.world.fail("needed timelines stay", "%s deletes timeline %s, in which others begin", node, timeline)
 
     def tenant_deleted(self, node: Node, tenant: str) -> None:
-        """A node is told to delete everything of a tenant."""
+        """Check a request that a node delete all data of a tenant."""
         if self.project_of(tenant) is not None:
             self.world.fail("needed timelines stay", "%s deletes tenant %s", node, tenant)
 
     def configured(self, name: Name, mconf: Any) -> None:
-        """A safekeeper is told of a membership."""
+        """Check a membership configuration that a safekeeper receives."""
         known = self._memberships.setdefault((name, mconf["generation"]), mconf)
         if sets_of(known) != sets_of(mconf):
             text = "timeline %s has two of generation %d: %s and %s"
@@ -242,7 +242,9 @@ class Judge:
         return False
 
     def may_lose_disk(self) -> bool:
-        """Whether all is kept when one safekeeper loses its disk: none has lost one whose timelines it has not got again."""
+        """Return whether a safekeeper may lose its disk without data loss, because all that lost one have their timelines
+        again.
+        """
         timelines = [
             (self.world.safekeepers[number - 1], (project.tenant, timeline_id))
             for project in self.state.projects.values()

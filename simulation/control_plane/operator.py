@@ -11,7 +11,7 @@ _PATIENCE_S = 120.0
 
 
 class Operator:
-    """He does one thing of a kind at a time, and sees it through."""
+    """The simulated operator, who runs one operation of each kind at a time, and sees it through."""
 
     def __init__(self, world: "World") -> None:
         self.world = world

@@ -91,7 +91,7 @@ class World(Schedule):
         return attachment is not None and spec["timeline_id"] in attachment.timelines
 
     def decided(self, writer: str) -> None:
-        """An entry is in the bucket; its writer may end before he hears of it."""
+        """Handle a new log entry in the bucket. Its writer may be killed before it gets the response."""
         if self.random.random() < self.profile.death and not self.healed and self.stats.decisions:
             for host in self.hosts:
                 if str(host) == writer:
@@ -118,7 +118,9 @@ class World(Schedule):
 
     @contextmanager
     def _as_environment(self) -> Iterator[None]:
-        """Random numbers of the schedule's own; what is slow for good reasons made quick; failures heard."""
+        """Patch the environment: use the schedule's random numbers, speed up deliberately slow work, and catch reported
+        failures.
+        """
 
         def report(task: str, error: BaseException, **details: Any) -> None:
             if not isinstance(error, NeonError):

@@ -74,7 +74,10 @@ class Judge:
             self._world.fail("a generation has one pageserver", "%s attaches %s in generation %d", host, tenant, generation)
 
     def elected(self, compute: Compute) -> None:
-        """A start that was under way at the move cannot be called back."""
+        """Check that an elected compute is on its endpoint's host.
+
+        A start that was in progress at the move gets a grace period, because it cannot be called back.
+        """
         project_id = compute.spec["project_id"]
         rightful = _host_of(self.state.projects[project_id])
         self._world.trace("%s is elected on %s", compute.name, compute.host.name)
@@ -149,7 +152,10 @@ class Judge:
         return record.last_pause_ends(begin, end) > begin + limit_s
 
     def _check_majorities(self, majorities: list[set[str]], records: list[Record], late: list[Record]) -> int:
-        """An endpoint has one host. Where none reaches the proxies of all majorities, one majority has to do."""
+        """Check that the clients of the majorities are served, and return their number.
+
+        An endpoint has one host, so where no host reaches the proxies of all majorities, one majority is enough.
+        """
         broken = {frozenset(link) for link in self._scenario.dropped}
         everyone = set[str]().union(*majorities)
         hubs = [

@@ -127,7 +127,7 @@ class World(PageStoreWorld):
             await asyncio.sleep(0.2 * self._period_s)
 
     def _keep_mirror(self, process: Process | None) -> None:
-        """Start it again whenever it has died."""
+        """Start the mirror again whenever it has died."""
         if self._is_lost:
             return
         if process is None or not process.alive:
@@ -175,7 +175,10 @@ class World(PageStoreWorld):
             self._lose_the_bucket()
 
     def _destroy_unnoticed(self) -> None:
-        """The control log stays whole, so the mirror goes on, and all but its newest point expire."""
+        """Destroy the pageservers' objects, but leave the control log whole.
+
+        The mirror then goes on, and all but its newest point expire.
+        """
         self.let_pass(15)  # restarts that are due
         for node in self.nodes:
             with mock.patch.object(node, "boot"):  # it stays off, or it would repair the bucket

@@ -43,7 +43,7 @@ class PageStoreBucket(Bucket):
         self.deleted: set[str] = set()  #: timelines whose deletion was asked for, by their prefix
 
     def store(self, key: str, content: bytes) -> None:
-        """An object lands."""
+        """Store an object whose request has taken effect."""
         prefix, _, name = key.rpartition("/")
         generation = parse_index_generation(name)
         if content.startswith(DELETED):
@@ -101,5 +101,5 @@ class PageStoreBucket(Bucket):
 
     @property
     def newest_generation(self) -> int:
-        """The highest that has written or claimed an index."""
+        """Return the highest generation that has written or claimed an index."""
         return max((parse_index_generation(key.rpartition("/")[2]) or 0 for key in self.objects), default=0)

@@ -64,7 +64,10 @@ class SimulatedControlPlane(ControlPlane):
     # -- what it asks of them
 
     async def call(self, process: "Process", work: Callable[[], Coroutine[Any, Any, Any]], timeout_s: float = 30.0) -> Any:
-        """Ask a process. Raises what it answers, TimeoutError; it may do it all the same."""
+        """Run work in a process, and return its result.
+
+        Raises its error, or TimeoutError, after which the work may still be done.
+        """
         answer = self.loop.create_future()
 
         def reply(result: Any, error: Exception | None) -> None:
@@ -202,7 +205,7 @@ class SimulatedControlPlane(ControlPlane):
                 await self._delete()
 
     async def _until_done(self, ask: Callable[["Process"], Coroutine[Any, Any, Any]]) -> Any:
-        """Ask whoever holds the tenant, until the answer comes from who still does."""
+        """Ask the tenant's holder, and repeat until the answer comes from a node that still holds the tenant."""
         while True:
             process, generation = self.holder.process, self.generation
             if process is not None:

@@ -57,7 +57,7 @@ def _apply_native(page: bytes | None, record: bytes, lsn: Lsn, key: int) -> byte
 
 
 class _Disk(SimulatedDisk):
-    """Tells when the process dies in the middle of something."""
+    """A disk that reports when the process dies in the middle of an operation."""
 
     def __init__(self, file_system: SimulatedFileSystem, faults: DiskFaults, died: Callable[[bool], None]) -> None:
         super().__init__(file_system, faults, lambda work: work())

@@ -78,7 +78,7 @@ class World(Schedule):
         return there
 
     def told(self, process: Process, timeline: Timeline, lsn: Lsn) -> None:
-        """Safekeepers hear how far a timeline is in the bucket, and forget the WAL below."""
+        """Let the safekeepers remove the WAL below the LSN up to which a timeline is in the bucket."""
         history = self.history_of(timeline)
         if history is not None and history.remove_below(lsn):
             self.stats.wal_removed += 1
@@ -101,7 +101,9 @@ class World(Schedule):
 
     @contextmanager
     def _as_environment(self) -> Iterator[None]:
-        """Hear of failures; make small what production has large; and let no garbage collector decide when an object ends."""
+        """Patch the environment: catch reported failures, shrink production's sizes, and keep Python's garbage collector from
+        deciding when objects end.
+        """
 
         def report(task: str, error: BaseException, **details: Any) -> None:
             if not foreseen(error):

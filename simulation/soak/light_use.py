@@ -119,7 +119,7 @@ class LightUse:
         await self._hand_over()
 
     async def pass_minute(self) -> None:
-        """Some transactions."""
+        """Run one minute's transactions."""
         rng, tags = self._random, list(self.tables)
         await self._tip.clog.prefetch(np.arange(self._xid, self._xid + _TRANSACTIONS))
         for _ in range(_TRANSACTIONS):

@@ -95,7 +95,7 @@ class Soak(Schedule):
         settings: Mapping[str, Any] | None = None,
         report: Callable[[Day], None] = lambda _: None,
     ) -> None:
-        """``settings`` of the tenant, in place of the usual ones."""
+        """Create the run. ``settings`` override the tenant's usual settings."""
         super().__init__(seed, None)
         self.bucket = PageStoreBucket(self.clock, self.random, BucketFaults(partial=0), self.fail)
         self.days: list[Day] = []
@@ -183,7 +183,7 @@ class Soak(Schedule):
         return timeline
 
     def activated(self, timeline: Timeline) -> None:
-        """WAL comes from ``_live``."""
+        """Do nothing, because ``_live`` supplies the WAL."""
 
     async def stopping(self, timeline: Timeline) -> None:
         """Do nothing, because the timeline has no WAL receiver to stop."""

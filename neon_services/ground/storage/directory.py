@@ -42,7 +42,7 @@ class LocalFsStorage(Threaded):
         return path
 
     def _check_root(self) -> None:
-        """A storage that is not there is no empty storage."""
+        """Raise RemoteStorageError if the directory is missing, which must not pass for an empty storage."""
         if not self._root.is_dir():
             raise RemoteStorageError(f"the storage directory {self._root} does not exist")
 
@@ -166,4 +166,4 @@ class LocalFsStorage(Threaded):
         return await self._delete(remove)
 
     async def check_cluster(self) -> None:
-        """A directory is never taken over."""
+        """Do nothing, because a cluster in a local directory is never recovered on other hosts."""

@@ -32,12 +32,12 @@ def owner_of(key: str) -> str:
 
 
 def _pieces(content: bytes) -> Iterator[bytes]:
-    """Short ones, so that a thread that encrypts them never holds the interpreter for long."""
+    """Split content into short pieces, so that a thread that encrypts them never holds the interpreter for long."""
     return (content[at : at + _PIECE_BYTES] for at in range(0, len(content), _PIECE_BYTES))
 
 
 class EncryptedStorage(RemoteStorage):
-    """A read also raises NotAuthentic, which is a CorruptionError."""
+    """A storage that encrypts its objects. A read also raises NotAuthentic, which is a CorruptionError."""
 
     def __init__(self, inner: RemoteStorage, keyring: Keyring) -> None:
         self.inner, self.keyring = inner, keyring
@@ -61,7 +61,10 @@ class EncryptedStorage(RemoteStorage):
             self._is_checked = True
 
     async def _has_plain_objects(self) -> bool:
-        """The marker may have been lost with other objects, so the objects themselves decide."""
+        """Sample the objects, and return whether they are unencrypted.
+
+        The marker cannot decide, because it may have been lost with other objects.
+        """
         directories = [name for name in await self.inner.list_directories("") if _DATA_DIRECTORY.fullmatch(name)]
         found = False
         for directory in directories[:_SAMPLES]:

@@ -29,6 +29,9 @@ async def write_filling(storage: RemoteStorage, filling: Filling) -> None:
 
 
 async def refuse_incomplete(storage: RemoteStorage) -> None:
-    """A cluster that started here would take the part for the whole. Raises ConfigError, and as read_filling()."""
+    """Raise ConfigError if the filling of the prefix was interrupted, because a cluster would take the part for the whole.
+
+    Also raises the errors of read_filling().
+    """
     if (filling := await read_filling(storage)) and not filling.complete:
         raise ConfigError(f"the {filling.request} into this prefix was interrupted: run its playbook again")

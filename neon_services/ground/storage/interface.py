@@ -45,7 +45,7 @@ class RemoteStorage(ABC):
 
     @abstractmethod
     async def put_new(self, key: str, content: bytes, *, metadata: dict[str, str] | None = None) -> bool:
-        """Store an object unless there is one under its key; whether it was stored."""
+        """Store an object unless one exists under its key, and return whether it was stored."""
 
     async def put_once(self, key: str, content: bytes, *, metadata: dict[str, str] | None = None) -> None:
         """Store an object that nobody may ever change. Raises ObjectDiffers when there is another one.
@@ -91,7 +91,7 @@ class RemoteStorage(ABC):
         """Return all objects whose keys start with the prefix, ordered by key."""
 
     async def list_keys(self, prefix: str) -> list[str]:
-        """The keys of these objects."""
+        """Return the keys of the objects that ``list_objects`` lists."""
         return [found.key for found in await self.list_objects(prefix)]
 
     async def list_keys_after(self, prefix: str, after: str) -> list[str]:
@@ -114,7 +114,7 @@ class RemoteStorage(ABC):
         return
 
     async def abort_abandoned_uploads(self, older_than_s: float) -> int:
-        """Abort multipart uploads that began so long ago, whose parts are billed but not listed; how many there were."""
+        """Abort multipart uploads older than the given age, whose parts are billed but not listed, and return their number."""
         return 0
 
     @abstractmethod

@@ -138,7 +138,11 @@ class Keyring:
         return None
 
     async def _create(self, owner: str, found: Listing) -> DataKey:
-        """A key that only this process could read would be lost, so the cluster's key has to vouch for our root key."""
+        """Create an owner's data key.
+
+        The cluster's key must be wrapped by one of this process's root keys, because a key that only this process could read
+        would be lost.
+        """
         of_cluster = found if owner == CLUSTER else await self.listing(CLUSTER)
         roots = await self.roots.get()
         if of_cluster and not any(wrappings.keys() & roots.keys() for wrappings in of_cluster.values()):

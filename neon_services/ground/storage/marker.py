@@ -33,7 +33,7 @@ class PlainGuard:
             self._look()
 
     def around_write(self) -> None:
-        """Raise RemoteStorageError if the prefix is encrypted, or is read-only because the cluster moves to an encrypted one."""
+        """Raise RemoteStorageError if the prefix is encrypted, or is read-only during the move to an encrypted one."""
         if self._found is not None or time.monotonic() >= self._looked_s + LOOK_LASTS_S:
             self._look()
         if self._found is not None:

@@ -29,7 +29,7 @@ def fingerprint(root_key: bytes) -> str:
 
 class RootKeys:
     def __init__(self, source: str, read: Callable[[], str]) -> None:
-        """``source`` is for messages. ``read`` may block, and returns the keys in hexadecimal, one a line."""
+        """Use ``read``, which may block, to get the keys in hexadecimal, one a line. ``source`` names them in messages."""
         self.source, self._read = source, read
         self._keys: dict[str, bytes] = {}
         self._read_at = 0.0

@@ -116,7 +116,7 @@ class S3Storage(Threaded):
             raise RemoteStorageError(f"S3 {what} in bucket {self._bucket}: {error}") from error
 
     def _before_attempt(self, request: Any, **_: Any) -> None:
-        """botocore calls this before it sends a request, also one that it sends again."""
+        """Check the cluster epoch before a write. botocore calls this before each request, including retries."""
         if request.method not in ("GET", "HEAD"):
             self._cluster.before_write()
 
@@ -258,7 +258,9 @@ def _wait_when_throttled(response: Any, attempts: int, **_: Any) -> float | None
 
 
 def _parse_timestamp(text: str) -> datetime:
-    """botocore's general parser takes most of the time of a listing, which has a timestamp for each object."""
+    """Parse a timestamp quickly. botocore's general parser takes most of the time of a listing, which has a timestamp for each
+    object.
+    """
     try:
         return datetime.fromisoformat(text)
     except (TypeError, ValueError):  # headers have the format of HTTP, and JSON has numbers

@@ -17,7 +17,10 @@ _RANGE_BYTES_MAX = 2 << 20
 
 class Threaded(RemoteStorage):
     def __init__(self, concurrency: int, range_readers: int = 0) -> None:
-        """``range_readers`` are further threads for reads of ranges, of which one query can need hundreds at once."""
+        """Create the thread pools.
+
+        ``range_readers`` are further threads for reads of ranges, of which one query can need hundreds at once.
+        """
         writers = max(1, concurrency // 2)
         self._readers = ThreadPoolExecutor(max(1, concurrency - writers), thread_name_prefix="remote-storage-reads")
         self._range_readers = ThreadPoolExecutor(range_readers, "remote-storage-ranges") if range_readers else self._readers
@@ -32,7 +35,7 @@ class Threaded(RemoteStorage):
 
     @abstractmethod
     def _load(self, key: str, start: int = 0, end: int | None = None) -> bytes:
-        """``get``, blocking."""
+        """Read an object like ``get``, but blocking."""
 
     def _reading(self, call: Callable[..., T], *arguments: Any) -> T:
         if self._guard is not None:

@@ -37,7 +37,7 @@ _STALL_TIMEOUT_S = 600.0  # a reader holds back garbage collection
 
 
 class HistoryApi:
-    """Handlers; the callables find what a request is about."""
+    """The HTTP handlers for a timeline's history. The callables look up the tenant and the timeline of a request."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class HistoryApi:
         self._timeline_of = timeline_of
 
     def add_routes(self, router: web.UrlDispatcher, timeline: str) -> None:
-        """``timeline`` is the path of one."""
+        """Register the handlers below ``timeline``, which is the URL path of a timeline."""
         router.add_put(timeline + "/checkpoint", scoped(Needs.SERVICE, self.checkpoint))
         router.add_put(timeline + "/compact", scoped(Needs.SERVICE, self.compact))
         router.add_put(timeline + "/resume_compaction", scoped(Needs.SERVICE, self.resume_compaction))
@@ -65,7 +65,7 @@ class HistoryApi:
         router.add_get(timeline + "/get_timestamp_of_lsn", scoped(Needs.TENANT, self.get_timestamp_of_lsn))
 
     async def checkpoint(self, request: web.Request) -> web.Response:
-        """Write what is in memory into layer files; on request also what ``compact`` does."""
+        """Flush in-memory data to layer files, and on request also do what ``compact`` does."""
         timeline = await self._timeline_of(request)
         if query_flag(request, "wait_until_flushed", True):
             await timeline.freeze_and_flush()
@@ -74,7 +74,7 @@ class HistoryApi:
         return await self._rewrite(timeline, request, by_default=False)
 
     async def compact(self, request: web.Request) -> web.Response:
-        """Do at once what housekeeping would do soon, or write images of everything."""
+        """Run the due compaction now, or write images of all keys."""
         return await self._rewrite(await self._timeline_of(request), request, by_default=True)
 
     async def resume_compaction(self, request: web.Request) -> web.Response:
@@ -102,7 +102,7 @@ class HistoryApi:
         return json_response({"reparented_timelines": []})
 
     async def archival_config(self, request: web.Request) -> web.Response:
-        """``{"state": "Archived" | "Unarchived"}``."""
+        """Archive or unarchive a timeline. The body is ``{"state": "Archived" | "Unarchived"}``."""
         state = require_field(await read_json_object(request), "state", str)
         if state not in ("Archived", "Unarchived"):
             raise ApiError(400, f"state must be 'Archived' or 'Unarchived', not {state!r}")
@@ -111,7 +111,7 @@ class HistoryApi:
         return json_response(None)
 
     async def do_gc(self, request: web.Request) -> web.Response:
-        """Forget history at once. Nothing happens while it must not, as in housekeeping."""
+        """Run garbage collection now. Like the background run, it does nothing while garbage collection is not allowed."""
         tenant, timeline = await self._tenant_of(request), await self._timeline_of(request)
         horizon = optional_field(await read_json_object(request), "gc_horizon", int)
         started = time.monotonic()
@@ -127,7 +127,7 @@ class HistoryApi:
         )
 
     async def scrub(self, request: web.Request) -> web.Response:
-        """Check all layers and the index, here and in the bucket, as fast as can be; mend what can be mended."""
+        """Check all layers and the index, locally and in the bucket, without a rate limit, and repair what can be repaired."""
         layers, findings = await scrub_timeline(await self._timeline_of(request), is_assigned=True)
         return json_response({"layers": layers, "damage": [asdict(finding) for finding in findings]})
 

@@ -174,7 +174,7 @@ class ManagementApi:
         return json_response(None)
 
     async def check_bucket(self, _: web.Request) -> web.Response:
-        """A control plane asks before it moves tenants here."""
+        """Answer 503 if the bucket is unreachable. A control plane asks this before it moves tenants here."""
         if self.why_no_bucket is not None and (reason := await self.why_no_bucket(1.5)):
             raise ApiError(503, reason)
         return json_response(None)
@@ -182,7 +182,10 @@ class ManagementApi:
     # -- tenants
 
     async def list_locations(self, request: web.Request) -> web.Response:
-        """Control planes take an answer to this for a sign of life: without one they give the tenants to another node."""
+        """List the tenant locations on this node.
+
+        Control planes take the response as a heartbeat: without one they move the tenants to another node.
+        """
         if reason := self._tenants.why_unavailable():
             raise ApiError(503, reason)
         confs = {shard: tenant.conf for shard, tenant in self._tenants.tenants.items()} | self._tenants.secondaries
@@ -221,7 +224,10 @@ class ManagementApi:
         return json_response(None, 202)
 
     async def restore_objects(self, request: web.Request) -> web.Response:
-        """``{"generation": 3, "timelines": [ids]}``: upload what the bucket lacks of these from this node's files."""
+        """Upload the timelines' objects that the bucket lacks from this node's files.
+
+        The body is ``{"generation": 3, "timelines": [ids]}``.
+        """
         body = await read_json_object(request)
         timelines = {TimelineId.parse(str(name)) for name in require_field(body, "timelines", list)}
         generation: int = require_field(body, "generation", int)

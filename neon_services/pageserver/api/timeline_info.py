@@ -10,7 +10,7 @@ from neon_services.pageserver.timeline.timeline import Timeline
 
 
 def timeline_info(timeline: Timeline, extra: dict[str, Any]) -> dict[str, Any]:
-    """TimelineInfo; ``extra`` are the fields that WAL receiving and logical sizes contribute."""
+    """Return Neon's TimelineInfo. ``extra`` has the fields that WAL receiving and logical sizes contribute."""
     physical = sum(layer.file_size for layer in timeline.layer_map.layers if layer.resident)
     ancestor = timeline.ancestor
     return {
@@ -45,7 +45,7 @@ def timeline_info(timeline: Timeline, extra: dict[str, Any]) -> dict[str, Any]:
 
 
 def tenant_info(tenant: Tenant) -> dict[str, Any]:
-    """TenantInfo."""
+    """Return Neon's TenantInfo."""
     broken = {"reason": tenant.broken_reason, "backtrace": ""}
     slug = "failed" if tenant.state == "Broken" else "maybe" if tenant.state == "Attaching" else "attached"
     return {
@@ -60,7 +60,7 @@ def tenant_info(tenant: Tenant) -> dict[str, Any]:
 
 
 def layer_map_info(timeline: Timeline) -> dict[str, Any]:
-    """LayerMapInfo."""
+    """Return Neon's LayerMapInfo."""
     in_memory: list[dict[str, Any]] = []
     for layer in reversed(timeline.in_memory_layers()):
         entry: dict[str, Any] = {

@@ -36,7 +36,7 @@ _DRILL_CURRENT_S = 3 * 86400  # a failure must expire on a pageserver whose dril
 
 
 class UsageApi:
-    """The routes."""
+    """The HTTP handlers for usage and recovery drills."""
 
     def __init__(self, tenants: TenantManager) -> None:
         self._tenants = tenants
@@ -52,7 +52,10 @@ class UsageApi:
         ]
 
     async def usage(self, request: web.Request) -> web.Response:
-        """``{"measure": [timeline ids]}``: the logical sizes that take too long are in later responses."""
+        """Report the usage of all timelines.
+
+        The body ``{"measure": [timeline ids]}`` requests logical sizes; those that take too long are in later responses.
+        """
         wanted = set(map(str, optional_field(await read_json_object(request), "measure", list) or ()))
         whole = (tenant for tenant in self._tenants.tenants.values() if tenant.state != "Attaching")
         timelines = [timeline for tenant in whole for timeline in tenant.timelines.values() if timeline.state == "Active"]
@@ -77,7 +80,7 @@ class UsageApi:
         return TimelineUsage(start, cutoff, uploaded, timeline.last_record_lsn, stored, *logical, lost)
 
     def _logical_size(self, timeline: Timeline) -> tuple[int | None, int]:
-        """The last known one, and its LSN."""
+        """Return the timeline's last known logical size, and the LSN at which it had that size."""
         if timeline.relations.logical_size is not None:
             return timeline.relations.logical_size, timeline.last_record_lsn
         return self._measured.get(timeline, (None, 0))
@@ -121,7 +124,10 @@ class UsageApi:
 
     @cached_property
     def _drill(self) -> DrillResult | None:
-        """Read once, so that the status does not wait for a disk that hangs later."""
+        """Return the stored result of the last drill.
+
+        It is read once, so that the status does not wait for a disk that hangs later.
+        """
         try:
             return msgspec.json.decode(self._drill_file.read_bytes(), type=DrillResult)
         except FileNotFoundError:

@@ -15,7 +15,10 @@ _CLASS_ROW = struct.Struct("<I64x16xII")  # oid, relam, relfilenode
 
 
 async def dumped_files(timeline: Timeline, spc: int, db: int, lsn: Lsn) -> set[int]:
-    """Their file numbers in one database, and perhaps those of dead rows. Raises CorruptionError."""
+    """Return the file numbers of the relations that pg_upgrade reads in one database, and perhaps those of dead rows.
+
+    Raises CorruptionError.
+    """
     mapped = parse_relation_map(await timeline.get(*keys.relation_map(spc, db), lsn))
     files = set(mapped.values())
     async for row in all_rows(timeline, keys.RelTag(spc, db, mapped.get(_PG_CLASS, _PG_CLASS), keys.MAIN_FORK), lsn):

@@ -37,7 +37,7 @@ class Row(NamedTuple):
 
 
 async def committed_rows(timeline: Timeline, tag: RelTag, lsn: Lsn) -> list[Row]:
-    """Return the table's rows that are visible at an LSN. Raises CorruptionError, and NeonError for a table that is too large."""
+    """Return the table's rows that are visible at an LSN. Raises CorruptionError, and NeonError if it is too large."""
     (size,) = await timeline.relations.sizes([tag], lsn)
     if size is None or size > _PAGES_MAX:
         raise NeonError(f"catalog {tag} is missing, or has more than {_PAGES_MAX} pages: run VACUUM FULL on it")

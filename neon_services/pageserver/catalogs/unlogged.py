@@ -48,7 +48,7 @@ async def lacking_unlogged(timeline: Timeline, lsn: Lsn) -> list[str]:
 
 
 async def _names(timeline: Timeline, database: int, files: set[int], lsn: Lsn) -> list[str]:
-    """A sequence goes with the unlogged table that owns it."""
+    """Return the names of the relations with these files. A sequence goes with the unlogged table that owns it."""
 
     async def read(file: int, row: struct.Struct) -> list[tuple[Any, ...]]:
         found = await committed_rows(timeline, keys.RelTag(keys.DEFAULT_TABLESPACE, database, file, keys.MAIN_FORK), lsn)

@@ -19,7 +19,10 @@ from neon_services.pageserver.layers.names import LayerName
 
 
 class GarbageFinder:
-    """Finds the unreachable layers of one timeline. It holds no reference to a layer, which would delay the layer's deletion."""
+    """Finds the unreachable layers of one timeline.
+
+    It holds no reference to a layer, which would delay the layer's deletion.
+    """
 
     def __init__(self) -> None:
         self._seen: LayerTree[LayerMetadata] | None = None
@@ -91,7 +94,10 @@ def _reader(view: LayerView, layer: Layer, lsns: list[Lsn]) -> Lsn | None:
 
 
 def _intervals(view: LayerView, area: LayerName) -> Iterator[Interval]:
-    """Yield the key intervals of the layers in an area, in key order. The first intervals cost no more when the area is wide."""
+    """Yield the key intervals of the layers in an area, in key order.
+
+    The first intervals cost no more when the area is wide.
+    """
     following = view.overlapping(area)  # by their first key
     key, covering, upcoming = area.key_start, list[Layer](), next(following, None)
     while key < area.key_end:

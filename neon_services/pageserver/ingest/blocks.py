@@ -144,7 +144,7 @@ class _Growth:
 
 
 def _grow(tip: TipState, tags: list[RelTag], refs: np.ndarray, group: IndexArray, rows: IndexArray, sizes: U64Array) -> _Growth:
-    """Sizes after each reference by a running maximum per relation; puts sizes and zero pages."""
+    """Compute the relation's size after each reference as a running maximum, and add the rows for new sizes and zero pages."""
     rows = rows[np.argsort(group[rows], kind="stable")]
     owner = group[rows]
     packed = owner.astype(np.uint64) << _SHIFT

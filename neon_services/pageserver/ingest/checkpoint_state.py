@@ -37,7 +37,7 @@ class CheckpointState:
         self.dirty = False
 
     def take(self) -> bytes:
-        """The value, now considered written."""
+        """Return the checkpoint's bytes, and clear ``dirty``."""
         self.dirty = False
         return bytes(self._bytes)
 
@@ -50,7 +50,7 @@ class CheckpointState:
             self.dirty = True
 
     def _advance_u32(self, offset: int, value: int) -> bool:
-        """Set a counter that wraps around, unless that would move it back; whether it was set."""
+        """Set a counter that wraps around, unless that would move it back. Return whether it was set."""
         ahead = (value - self._u32(offset) & _MASK32) < 0x8000_0000
         if ahead:
             self._set_u32(offset, value)
@@ -101,7 +101,7 @@ class CheckpointState:
         return max(epoch, 0) << 32 | xid
 
     def saw_xid(self, xid: int) -> None:
-        """A record of this transaction: the next one is later."""
+        """Advance the next xid past a transaction that has written a record."""
         current = self.next_xid
         if xid == 0 or (xid - current & _MASK32) >= 0x8000_0000:
             return
@@ -115,7 +115,10 @@ class CheckpointState:
         self.dirty = True
 
     def take_after_each(self, xids: npt.NDArray[np.uint32]) -> npt.NDArray[np.uint32]:
-        """``saw_xid`` and ``take`` for ascending xids: a row for each of the last ones, which have changed the value."""
+        """Do ``saw_xid`` and ``take`` for each of these ascending xids.
+
+        Return a row for each of the last xids, which changed the value.
+        """
         current = self.next_xid
         ahead = (xids - np.uint32(current & _MASK32)).view(np.int32)
         following = (ahead[ahead >= 0].astype(np.int64) + (current + 1)).astype("<u8").view("<u4").reshape(-1, 2)
@@ -129,51 +132,62 @@ class CheckpointState:
         return values
 
     def saw_xids(self, xids: Iterable[int]) -> None:
-        """Transactions that a record names: a subtransaction without WAL of its own appears nowhere else."""
+        """Advance the next xid past the transactions that a record names.
+
+        A subtransaction without WAL of its own appears nowhere else.
+        """
         first = self.next_xid & _MASK32
         self.saw_xid(max(xids, key=lambda xid: (xid - first + 0x8000_0000) & _MASK32, default=0))
 
     def saw_next_oid(self, next_oid: int) -> None:
-        """XLOG_NEXTOID."""
+        """Apply an XLOG_NEXTOID record."""
         self._set_u32(_NEXT_OID, next_oid)
 
     def saw_multixact(self, multi: int, offset: int, members: int) -> None:
-        """XLOG_MULTIXACT_CREATE_ID."""
+        """Apply an XLOG_MULTIXACT_CREATE_ID record."""
         self._advance_u32(_NEXT_MULTI, (multi + 1 & _MASK32) or 1)
         self._advance_u32(_NEXT_MULTI_OFFSET, offset + members & _MASK32)
 
     def saw_multixact_truncate(self, oldest_multi: int, oldest_multi_db: int) -> None:
-        """XLOG_MULTIXACT_TRUNCATE_ID."""
+        """Apply an XLOG_MULTIXACT_TRUNCATE_ID record."""
         self._set_u32(_OLDEST_MULTI, oldest_multi)
         self._set_u32(_OLDEST_MULTI_DB, oldest_multi_db)
 
     def saw_oldest_xid(self, oldest_xid: int, oldest_xid_db: int) -> None:
-        """A checkpoint or CLOG_TRUNCATE: applied when it is newer."""
+        """Apply the oldest xid of a checkpoint or CLOG_TRUNCATE record, if it is newer than the stored one."""
         if self._advance_u32(_OLDEST_XID, oldest_xid):
             self._set_u32(_OLDEST_XID_DB, oldest_xid_db)
 
     def track_commit_ts(self, *, on: bool) -> None:
-        """Commit timestamps are kept from the next transaction on, or none any more."""
+        """Start to keep commit timestamps from the next transaction on, or stop keeping any."""
         xid = self.next_xid & _MASK32 if on else 0
         self._set_u32(_OLDEST_COMMIT_TS_XID, xid)
         self._set_u32(_NEWEST_COMMIT_TS_XID, xid)
 
     def saw_oldest_commit_ts_xid(self, xid: int) -> None:
-        """A checkpoint or COMMIT_TS_TRUNCATE: applied when it is newer."""
+        """Apply the oldest xid with a commit timestamp, from a checkpoint or COMMIT_TS_TRUNCATE record, if it is newer than the
+        stored one.
+        """
         oldest = self.oldest_commit_ts_xid
         if oldest and xid and (xid - oldest & _MASK32) < 0x8000_0000:
             self._set_u32(_OLDEST_COMMIT_TS_XID, xid)
 
     def saw_running_xacts(self, oldest_running_xid: int) -> None:
-        """XLOG_RUNNING_XACTS."""
+        """Apply an XLOG_RUNNING_XACTS record."""
         self._set_u32(_OLDEST_ACTIVE_XID, oldest_running_xid)
 
     def saw_wal_level(self, wal_level: int) -> None:
-        """XLOG_PARAMETER_CHANGE or XLOG_END_OF_RECOVERY, in majors whose checkpoints have it."""
+        """Apply the wal_level of an XLOG_PARAMETER_CHANGE or XLOG_END_OF_RECOVERY record, in majors whose checkpoints have that
+        field.
+        """
         self._set_u32(_WAL_LEVEL, wal_level)
 
     def saw_checkpoint(self, payload: bytes, *, shutdown: bool, end_lsn: Lsn, oldest_prepared_xid: int | None) -> None:
-        """XLOG_CHECKPOINT_SHUTDOWN, whose counters are exact, or _ONLINE, whose counters may be older than earlier records."""
+        """Apply a checkpoint record.
+
+        The counters of XLOG_CHECKPOINT_SHUTDOWN are exact, but those of XLOG_CHECKPOINT_ONLINE may be older than earlier
+        records.
+        """
         logged = CheckPoint.parse(payload)
         if shutdown:
             _U64.pack_into(self._bytes, _NEXT_XID, logged.next_full_xid)

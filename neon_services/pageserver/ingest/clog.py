@@ -62,11 +62,11 @@ class _SlruTip:
             self._pages[number] = _Page(content, self.image_interval, commit_time=value[PAGE_SIZE:])
 
     def zeroed(self, number: int) -> None:
-        """The page was made anew."""
+        """Reset a page to zeros."""
         self._pages[number] = _Page(np.zeros(PAGE_SIZE, np.uint8))
 
     def forget(self, segments: Iterable[int]) -> None:
-        """Segments are gone."""
+        """Drop the pages of deleted segments."""
         gone = set(segments)
         self._pages = {n: page for n, page in self._pages.items() if n // SLRU_PAGES_PER_SEGMENT not in gone}
 
@@ -86,7 +86,7 @@ class ClogTip(_SlruTip):
     kind, xids_per_page, image_interval = keys.CLOG, CLOG_XIDS_PER_PAGE, 512
 
     def changed(self, number: int, xids: Sequence[int] | npt.NDArray[np.integer], status: int, lsn: Lsn) -> None:
-        """Transactions of one page have ended; ``lsn`` is that of the newest."""
+        """Set the status of ended transactions on one page. ``lsn`` is that of the newest."""
         page = self._pages.get(number)
         if page is None:
             return
@@ -117,7 +117,7 @@ class CommitTsTip(_SlruTip):
         origin: int,
         lsn: Lsn,
     ) -> None:
-        """Transactions of one page have committed; ``lsn`` is that of the newest."""
+        """Set the commit timestamps of transactions on one page. ``lsn`` is that of the newest."""
         page = self._pages.get(number)
         if page is None:
             return

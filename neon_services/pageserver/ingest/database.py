@@ -40,7 +40,7 @@ async def _drop(tip: TipState, timeline: Timeline, spc: int, db: int, lsn: Lsn) 
 
 
 async def _copy(tip: TipState, timeline: Timeline, target: tuple[int, int], source: tuple[int, int], lsn: Lsn) -> None:
-    """Every page of the new database is that of the source at the end of the previous record."""
+    """Copy every page of the source database, as of the end of the previous record, into the new database."""
     read_lsn = Lsn(timeline.last_record_lsn)
     relations = await timeline.relations.relation_sizes(read_lsn, *source)
     if tip.databases.get(source):

@@ -112,7 +112,7 @@ class OpenTransactionsTip:
         self.end(rows, [xid for xid in self._open if xid - oldest_xid & 0x8000_0000], lsn)
 
     def restart(self, rows: RowBuilder, next_full_xid: int, oldest_prepared_xid: int | None, lsn: Lsn) -> None:
-        """A shutdown checkpoint, which every start of a primary writes, too."""
+        """Apply a shutdown checkpoint, which every start of a primary writes, too."""
         self._first_xid = next_full_xid
         self.end_before(rows, oldest_prepared_xid or next_full_xid, lsn)
         self._put_header(rows, lsn)

@@ -176,7 +176,7 @@ def _change_settings(tip: TipState, change: SettingsChange, lsn: Lsn) -> None:
 
 
 def _start_commit_ts(tip: TipState, lsn: Lsn) -> None:
-    """A server that starts makes the page of its next transaction without a record."""
+    """Create the commit timestamp page of the next transaction, as a starting server does without a WAL record."""
     tip.ensure_slru_page(keys.COMMIT_TS, (tip.checkpoint.next_xid & _MASK32) // COMMIT_TS_XIDS_PER_PAGE, lsn)
 
 

@@ -33,7 +33,7 @@ class RowBuilder:
         return len(self._small) + sum(len(columns[0]) for columns in self._columns)
 
     def add_data(self, content: bytes) -> int:
-        """Append bytes that rows will name; their offset."""
+        """Append bytes that rows will refer to, and return their offset."""
         offset = self._size
         self._data.append(content)
         self._size += len(content)
@@ -48,13 +48,13 @@ class RowBuilder:
         self.put(key, lsn, IMAGE, content)
 
     def put_tombstone(self, key: Halves, lsn: Lsn) -> None:
-        """The key is gone from this LSN on."""
+        """Add a row that deletes the key from this LSN on."""
         self._small.append((key[0], key[1], lsn, TOMBSTONE, 0, 0))
 
     def put_columns(
         self, hi: U64Array, lo: U64Array, lsn: U64Array, kind: U8Array | int, offset: U64Array, length: U32Array | int
     ) -> None:
-        """Many values."""
+        """Add many rows, given as columns."""
         self._flush_small()
         count = len(hi)
         kinds = np.full(count, kind, np.uint8) if isinstance(kind, int) else kind
@@ -69,7 +69,7 @@ class RowBuilder:
         self.put_columns(hi, lo, lsn, IMAGE, np.arange(at, at + count * size, size, dtype=np.uint64), size)
 
     def put_zero_pages(self, hi: U64Array, lo: U64Array, lsn: U64Array) -> None:
-        """Pages of zeros: all rows share one."""
+        """Add rows with pages of zeros, which all share the same bytes."""
         self.put_columns(hi, lo, lsn, IMAGE, np.full(len(hi), self._zero_page(), np.uint64), len(ZERO_PAGE))
 
     def put_zero_page(self, key: Halves, lsn: Lsn) -> None:

@@ -95,7 +95,7 @@ class TipState:
         self._origins = await replication_origins(self._timeline, lsn)
 
     def publish(self) -> None:
-        """The rows are in the timeline: readers may see the new sizes."""
+        """Let readers see the new relation sizes, once the rows are in the timeline."""
         for tag, lsn in self._changed.items():
             self._relations.set_tip_size(tag, lsn, self._sizes[tag])
         self._changed.clear()
@@ -132,7 +132,7 @@ class TipState:
         return self._sizes[tag]
 
     def create_relation(self, tag: RelTag, lsn: Lsn) -> None:
-        """The fork exists from here on, empty; nothing happens when it did before."""
+        """Create an empty relation fork, unless it exists already."""
         if self._sizes[tag] is not None:
             return
         if (tag.spc, tag.db) not in self.databases:
@@ -142,7 +142,7 @@ class TipState:
         self.set_size(tag, 0, lsn)
 
     def set_size(self, tag: RelTag, blocks: int, lsn: Lsn) -> None:
-        """The fork has this many blocks from here on."""
+        """Set the fork's size in blocks from this LSN on."""
         self.rows.put_image(keys.relation_size(tag), lsn, _U32.pack(blocks))
         self.size_was_put(tag, blocks, lsn)
 
@@ -152,7 +152,10 @@ class TipState:
         self._changed[tag] = lsn
 
     def drop_relation(self, tag: RelTag, lsn: Lsn) -> None:
-        """The fork is gone. Its pages stay in history and cannot be reached; a new one of that name starts with new pages."""
+        """Drop a relation fork.
+
+        Its pages stay in history but cannot be reached, and a new fork of that name starts with new pages.
+        """
         if self._sizes[tag] is None:
             return
         self.rows.put_tombstone(keys.relation_exists(tag), lsn)
@@ -161,7 +164,7 @@ class TipState:
         self._changed[tag] = lsn
 
     def truncate_relation(self, tag: RelTag, blocks: int, lsn: Lsn) -> None:
-        """The fork keeps at most this many blocks."""
+        """Truncate the fork to at most this many blocks."""
         size = self._sizes[tag]
         if size is not None and size > blocks:
             self.set_size(tag, blocks, lsn)
@@ -172,20 +175,20 @@ class TipState:
         self.rows.put_image(keys.DB_DIRECTORY, lsn, encode_databases(self.databases))
 
     def put_relation_map(self, spc: int, db: int, content: bytes, lsn: Lsn) -> None:
-        """pg_filenode.map of a database."""
+        """Store a database's pg_filenode.map."""
         if self.databases.get((spc, db)) is not True:
             self.databases[spc, db] = True
             self._put_databases(lsn)
         self.rows.put_image(keys.relation_map(spc, db), lsn, content)
 
     def register_database(self, spc: int, db: int, lsn: Lsn) -> None:
-        """The database exists, if only as an empty directory."""
+        """Record that the database exists, if only as an empty directory."""
         if (spc, db) not in self.databases:
             self.databases[spc, db] = False
             self._put_databases(lsn)
 
     def drop_database(self, spc: int, db: int, tags: Iterable[RelTag], lsn: Lsn) -> None:
-        """The database is gone with its relations (``tags``, prefetched)."""
+        """Drop a database with its relations, whose ``tags`` must be prefetched."""
         for tag in tags:
             self.drop_relation(tag, lsn)
         if self.databases.pop((spc, db), None) is not None:
@@ -222,7 +225,7 @@ class TipState:
             self.rows.put_zero_page(keys.slru_block(kind, segment, gap), lsn)
 
     def drop_slru_segments(self, kind: int, segments: set[int], lsn: Lsn) -> None:
-        """Segments are gone."""
+        """Drop segments of an SLRU."""
         present = segments & set(self._segments[kind])
         if not present:
             return
@@ -240,13 +243,13 @@ class TipState:
         return self.checkpoint.full_xid(xid) if postgres_major(self.pg_major).prepared_xid_size == 8 else xid
 
     def put_prepared(self, xid: int, content: bytes, lsn: Lsn) -> None:
-        """A transaction was prepared; ``content`` is its state file without the checksum."""
+        """Store a prepared transaction. ``content`` is its state file without the checksum."""
         self.prepared.add(self._prepared_id(xid))
         self.rows.put_image(keys.TWOPHASE_DIRECTORY, lsn, encode_prepared(self.prepared, self.pg_major))
         self.rows.put_image(keys.twophase_file(self._prepared_id(xid)), lsn, content)
 
     def drop_prepared(self, xid: int, lsn: Lsn) -> None:
-        """A prepared transaction was committed or rolled back."""
+        """Drop a prepared transaction that was committed or rolled back."""
         prepared = self._prepared_id(xid)
         if prepared in self.prepared:
             self.prepared.discard(prepared)
@@ -264,7 +267,7 @@ class TipState:
         self.rows.put_image(keys.replication_origin(origin_id), lsn, remote_lsn.to_bytes(8, "big"))
 
     def advance_replication_origin(self, origin_id: int, remote_lsn: Lsn, lsn: Lsn) -> None:
-        """A replicated transaction ends. As in Postgres, it never moves its origin back."""
+        """Advance a replication origin at the end of a replicated transaction. As in Postgres, the origin never moves back."""
         if origin_id not in (0, _DO_NOT_REPLICATE) and remote_lsn > self._origins.get(origin_id, 0):
             self.put_replication_origin(origin_id, remote_lsn, lsn)
 

@@ -124,7 +124,9 @@ def end_transaction(tip: TipState, end: md.XactEnd, lsn: Lsn) -> None:
 
 
 def follow_prepare(tip: TipState, record: Record) -> None:
-    """Subtransactions of a prepared transaction are used; a subscription that prepared it must not receive it again."""
+    """Apply a prepare record: mark its subtransactions as used, and advance its origin so that a subscription does not receive
+    it again.
+    """
     prepare = xact.parse_prepare(record.main)
     tip.checkpoint.saw_xids(prepare.subxacts)
     tip.advance_replication_origin(xact.record_origin(record.raw), Lsn(prepare.origin_lsn), record.end_lsn)

@@ -33,7 +33,7 @@ class StoredBlocks:
 
 
 def pack_blocks(data: bytes | memoryview, lengths: np.ndarray, stored: U32Array | int = 0, fast: bool = False) -> StoredBlocks:
-    """``data`` is blocks of these lengths, one after another. One with a ``stored`` length is compressed already.
+    """Compress consecutive blocks of these lengths. A block with a ``stored`` length is compressed already.
 
     ``fast`` trades size for speed where the blocks compress well anyway.
     """

@@ -49,7 +49,10 @@ class Damage:
 
 
 async def find_damage(read: Read, name: LayerName, timeline_id: TimelineId, file_size: int) -> list[Damage]:
-    """Return all corruption in a layer file whose size, according to the index, is ``file_size``. Raises what ``read`` raises."""
+    """Return all corruption in a layer file whose size, according to the index, is ``file_size``.
+
+    Raises what ``read`` raises.
+    """
     try:
         directory = await _read_directory(read, name, timeline_id, file_size)
     except DamagedLayer as error:
@@ -91,7 +94,7 @@ def find_local_damage(disk: Disk, path: Path, name: LayerName, timeline_id: Time
 
 
 async def read_local(disk: Disk, threads: Executor | None, path: Path, start: int, end: int) -> bytes:
-    """``Read`` for a file here; without ``threads`` in those of the event loop. Raises OSError."""
+    """Read a range of a local file, in ``threads`` or else in the event loop's default threads. Raises OSError."""
 
     def read() -> bytes:
         descriptor = disk.open(path, 0)
@@ -158,7 +161,10 @@ class _Hull:
             self._rows.setdefault(block, []).append((first, last, int(lsn.min()), int(lsn.max())))
 
     def of(self, block: int) -> LayerName:
-        """The hull of its rows, but for those of damaged index blocks, which are reported anyway; without any, the layer."""
+        """Return the key and LSN range of a data block's rows, or the whole layer's if no rows are known.
+
+        Rows of corrupt index blocks are left out, because those are reported anyway.
+        """
         if block not in self._rows:
             return self._name
         first, last, oldest, newest = zip(*self._rows[block], strict=True)

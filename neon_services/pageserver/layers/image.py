@@ -38,7 +38,7 @@ class ImageLayerWriter:
         self._writer.add_stored(key_hi, key_lo, lsn, kind, (np.arange(count), np.zeros(count, np.uint32), blocks.raw), blocks)
 
     def finish(self) -> int:
-        """Make the file durable under its name; its size."""
+        """Make the file durable under its final name, and return its size."""
         return self._writer.finish()
 
     def abandon(self) -> None:

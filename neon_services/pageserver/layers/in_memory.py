@@ -141,7 +141,7 @@ class InMemoryLayer:
         index.extend((c.key_hi, c.key_lo, c.lsn, c.kind, c.position, c.length), self._segments, c.n)
 
     def _store(self, data: bytes | bytearray | memoryview | U8Array) -> np.uint64:
-        """Put the data into a segment; its position (segment number in the high half)."""
+        """Put the data into a segment, and return its position, which has the segment number in the high half."""
         size = len(data)
         if size >= KEPT_BYTES_MIN and isinstance(data, bytes):
             self._segments.append(np.frombuffer(data, np.uint8))

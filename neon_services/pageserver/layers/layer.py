@@ -102,7 +102,7 @@ class LayerEnvironment:
 
     @property
     def readers(self) -> ThreadResources:
-        """``thread_resources``, or by default ones without redo helpers."""
+        """Return ``thread_resources``, creating default resources without redo helpers if none are set."""
         self.thread_resources = self.thread_resources or ThreadResources(self.cache.capacity, None)
         return self.thread_resources
 
@@ -231,7 +231,7 @@ class Layer:
         self._environment.disk.unlink(self.path)
 
     def _notice_deletion(self) -> None:
-        """Reads through an open descriptor do not notice that the file was deleted."""
+        """Give up the local copy if its file was deleted, which reads through an open descriptor do not notice."""
         if self.resident and self.uploaded and self._opening is None and not self._environment.disk.exists(self.path):
             self._give_up_local_copy(CorruptionError(f"layer file {self.path} is gone"))
 
@@ -357,9 +357,9 @@ class Layer:
             self._environment.shared.discard(self)
 
     def when_unused(self, call: Callable[[str, Path], None]) -> None:
-        """Call with the layer's key and path, on the event loop, when no reader can reach the layer any more.
+        """Call ``call`` with the layer's key and path, on the event loop, when no reader can reach the layer any more.
 
-        For a layer that has left its timeline: readers that began before may not have opened the file yet.
+        This is for a layer that has left its timeline, because readers that began earlier may not have opened the file yet.
         """
         self._environment.retired.add(self)
         weakref.finalize(self, _call_on, asyncio.get_running_loop(), call, self.remote_key, self.path).atexit = False

@@ -93,7 +93,7 @@ class LayerView:
         return self.by_interval.choose(interval, ceiling)
 
     def unreachable(self, cutoff_lsn: Lsn, kept_lsns: Iterable[Lsn]) -> list[Layer]:
-        """See ``KeyIntervals``. It looks at all layers, so call it in a thread."""
+        """Return ``KeyIntervals.unreachable`` of this view. This scans all layers, so call it in a thread."""
         return KeyIntervals(self.layers.values()).unreachable(cutoff_lsn, kept_lsns)
 
     async def keys_in_range(self, start: tuple[int, int], end: tuple[int, int], lsn: Lsn) -> list[tuple[U64Array, U64Array]]:

@@ -18,7 +18,7 @@ WIDTH = 16  #: entries of a node at most; a read in C looks at all of them
 
 
 class Node(Generic[V]):
-    """A leaf has ``items``, any other node ``children``. ``texts`` has the first name of each."""
+    """A node of the tree. A leaf has ``items``, and any other node ``children``. ``texts`` has the first name of each."""
 
     __slots__ = ("_derived", "children", "count", "items", "texts")
 
@@ -55,7 +55,7 @@ def _parents(children: list[Node[V]]) -> list[Node[V]]:
 
 
 def _changed(node: Node[V], changes: list[tuple[str, tuple[LayerName, V] | None]]) -> list[Node[V]]:
-    """The nodes that take its place. The changes are sorted; None removes."""
+    """Return the nodes that replace a node after the changes. The changes must be sorted, and None removes a name."""
     if not node.children:
         entries = dict(node.entries()) | dict(changes)
         return _nodes([(text, entries[text]) for text in sorted(entries) if entries[text] is not None], is_leaf=True)

@@ -28,14 +28,14 @@ class LayerMemory:
         self._room.set()
 
     def opened(self, timeline: Freezable, size: int) -> None:
-        """The open layer of this timeline has this size now; 0: there is none."""
+        """Record the size of a timeline's open layer, or 0 if it has none."""
         self.open_bytes += size - self._open.pop(timeline, 0)
         if size:
             self._open[timeline] = size
         self._look_for_room()
 
     def frozen(self, change: int) -> None:
-        """Frozen layers take so much more, or less."""
+        """Add a positive or negative change to the memory of frozen layers."""
         self.frozen_bytes += change
         self._look_for_room()
 

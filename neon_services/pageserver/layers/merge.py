@@ -47,7 +47,10 @@ class Merge:
         assert has_all or self.is_part, "rows lost"
 
     def divided(self, count: int, first_keys: Iterable[int]) -> list["Merge"]:
-        """Cut it at its edges into at most so many parts with similar work. ``first_keys`` are those of the index blocks."""
+        """Split the merge at its edges into at most ``count`` parts with similar work.
+
+        ``first_keys`` are those of the index blocks.
+        """
         keys = sorted(first_keys)
         below = [bisect_left(keys, edge) for edge in self.edges]
 
@@ -70,7 +73,10 @@ def worth_an_image(long: Rows) -> Rows:
 
 
 def carry_out(merge: Merge, images: ValueBatch) -> list[tuple[LayerName, int]]:
-    """Write the new layers; their names and sizes. A partition without rows gets none. After a failure ``clean_up`` is due."""
+    """Write the new layers, and return their names and sizes.
+
+    A partition without rows gets no layer. After a failure, call ``clean_up``.
+    """
     layers = MergedLayers(_open(merge))
     made = [_write_partition(merge, layers, start, end, images) for start, end in itertools.pairwise(merge.edges)]
     return [layer for layer in made if layer is not None]

@@ -16,7 +16,10 @@ _PATTERN = re.compile(r"([0-9A-F]{36})-([0-9A-F]{36})__([0-9A-F]{16})(?:-([0-9A-
 
 @dataclass(frozen=True, slots=True, order=True)
 class LayerName:
-    """The area that a layer covers: keys ``[key_start, key_end)`` and LSNs ``[lsn_start, lsn_end)``. An image covers one LSN."""
+    """The area that a layer covers: keys ``[key_start, key_end)`` and LSNs ``[lsn_start, lsn_end)``.
+
+    An image covers one LSN.
+    """
 
     key_start: int
     key_end: int
@@ -55,7 +58,7 @@ class LayerName:
 
 
 def parse_layer_name(text: str) -> tuple[LayerName, int | None]:
-    """Read a name: it, and the generation if there is a suffix. Raises ValueError that quotes the text."""
+    """Return the parsed layer name, and the generation if the text has that suffix. Raises ValueError that quotes the text."""
     match = _PATTERN.fullmatch(text)
     if match is None:
         raise ValueError(f"not a layer file name: {text!r}")

@@ -26,7 +26,7 @@ class _File(ctypes.Structure):
 
 
 class SharedFile:
-    """Threads read the layer only between ``open`` and ``close``."""
+    """A layer's file for threads in C, which read it only between ``open`` and ``close``."""
 
     def __init__(self) -> None:
         self._slot = _Slot()
@@ -63,7 +63,7 @@ class SharedFile:
         self.has_descriptor = with_descriptor
 
     def close(self) -> None:
-        """The descriptor is closed when the reads under way have ended."""
+        """Stop new reads by threads. The descriptor is closed when the reads in progress have ended."""
         if self.is_open:
             self._file.set(0)
             self.has_descriptor = False

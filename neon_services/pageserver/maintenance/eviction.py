@@ -67,7 +67,7 @@ def evict_idle(timelines: Iterable[Timeline], now_s: float) -> None:
 
 
 def evict_oldest(timelines: Iterable[Timeline], wanted_bytes: int) -> int:
-    """Evict layers, those read longest ago first, until so many bytes are free; how many are."""
+    """Evict the least recently read layers until the requested bytes are free, and return how many bytes were freed."""
     freed = 0
     if wanted_bytes:
         layers = [layer for timeline in timelines for layer in timeline.layer_map.layers if layer.resident]

@@ -19,7 +19,10 @@ _FEW_KEYS = 200  # more are looked through in a thread
 
 
 async def delete_unnamed_objects(timeline: Timeline) -> None:
-    """Delete them, in the upload queue. The newest older index stays with its lists, for the repair of a corrupt one."""
+    """Delete the timeline's orphaned objects through the upload queue.
+
+    The newest older index stays with its lists, for the repair of a corrupt index.
+    """
     remote, own = timeline.layer_map.environment.remote, timeline.owner
     if remote is None:
         return

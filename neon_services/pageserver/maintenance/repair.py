@@ -59,7 +59,10 @@ class Finding:
 
 
 async def scrub_timeline(timeline: Timeline, pace: Pace = at_once, *, is_assigned: bool = False) -> tuple[int, list[Finding]]:
-    """Check everything at once; the number of layers, and what was damaged. Raises RemoteStorageError."""
+    """Check all layers and the index without a rate limit.
+
+    Return the number of layers and the findings. Raises RemoteStorageError.
+    """
     findings = await scrub_index(timeline, is_assigned=is_assigned)
     names = sorted(timeline.layer_map.view.layers)  # not the layers: holding them would keep them from being deleted
     for name in names:

@@ -46,7 +46,10 @@ class _Care:
     failures: int = 0
 
     def is_due(self, timeline: Timeline, now: float) -> bool:
-        """Level 0 does not wait for the period: under load it grows by gigabytes in that time."""
+        """Return whether the timeline is due for maintenance.
+
+        Level 0 does not wait for the period, because under load it grows by gigabytes in that time.
+        """
         if self.look_at <= now:
             if self.finished_version != _version(timeline) or self.forget_at <= now or timeline.broken_pages:
                 return True
@@ -83,7 +86,7 @@ class Housekeeper:
                 await asyncio.wait(steps)
 
     async def look_at_all(self) -> bool:
-        """Do one thing for each timeline where something is due, most layers of level 0 first; whether any was."""
+        """Do one step for each timeline that is due, those with the most level 0 layers first. Return whether any was due."""
         clock = asyncio.get_running_loop().time
         now = clock()
         due = [
@@ -121,7 +124,7 @@ class Housekeeper:
         return self._cares
 
     async def _await_a_step(self, timeout_s: float | None) -> bool:
-        """Wait until a running step ends; whether one has ended that may leave more to do at once."""
+        """Wait until a running step ends. Return whether a step has ended that may leave more to do at once."""
         await asyncio.wait(self._steps.values(), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         results = [self._steps.pop(timeline).result() for timeline, step in list(self._steps.items()) if step.done()]
         return any(results)

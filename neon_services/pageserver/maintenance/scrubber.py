@@ -103,12 +103,12 @@ class Scrubber:
                 await self._save(Position(self.position.began_s, f"{timeline}{_BEHIND}"))
 
     def _next(self) -> Timeline | None:
-        """The timeline that the pass is in, or the one behind it."""
+        """Return the active timeline that the pass has reached or else the next one, or None at the end."""
         left = (timeline for timeline in self.timelines() if str(timeline) >= self.position.timeline)
         return min((timeline for timeline in left if timeline.state == "Active"), key=str, default=None)
 
     async def _check(self, timeline: Timeline, total_bytes: int) -> None:
-        """Go on in one timeline, as long as it is here."""
+        """Continue the pass in one timeline, for as long as the timeline is on this node."""
         before = self.position.layer if self.position.timeline == str(timeline) else ""
         await self._attempt(timeline, scrub_index(timeline))
         for name in list(timeline.layer_map.view.layers):

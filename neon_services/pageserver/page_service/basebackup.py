@@ -315,7 +315,10 @@ class _Basebackup:
                     yield await self._blocks(tag, start, min(start + _READ_BLOCKS, last))
 
     async def _small_forks(self, forks: list[tuple[RelTag, int]]) -> AsyncIterator[tuple[RelTag, bytes]]:
-        """Most catalogs have a page or two, and a read costs as much as dozens of pages."""
+        """Yield the contents of small forks, reading many at once.
+
+        Most catalogs have a page or two, and a read costs as much as dozens of pages.
+        """
         for first in range(0, len(forks), _READ_FORKS):
             some = forks[first : first + _READ_FORKS]
             content = io.BytesIO(await self._runs([(*keys.relation_block(tag, 0), blocks) for tag, blocks in some]))
@@ -361,7 +364,10 @@ class _Basebackup:
                 self._files.update(decode_aux_files(value))
 
     async def _leave_parents_archive_alone(self) -> None:
-        """A branch's WAL segments have the names of its parent's, and would replace them in the parent's archive."""
+        """Remove inherited archiving settings.
+
+        A branch's WAL segments have the names of its parent's, and would replace them in the parent's archive.
+        """
         settings = self._files.get(ALTER_SYSTEM, b"")
         if _ARCHIVING.search(settings) and await are_inherited(self._timeline, settings):
             self._files[ALTER_SYSTEM] = _ARCHIVING.sub(b"", settings)

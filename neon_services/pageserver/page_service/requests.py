@@ -31,7 +31,7 @@ _ALIKE = struct.Struct("!QQIIIB")  # of a GetPage request: all but its identity 
 
 
 class BadRequest(NeonError):
-    """The client's fault."""
+    """The client's request is invalid."""
 
 
 class NotFound(NeonError):

@@ -56,7 +56,7 @@ class PinnedRead:
     """Owns the memory behind ``call``, the ``Call`` of reader.h. One call of C at a time may use it."""
 
     def __init__(self, timeline: Level, unpublished: PublishedView | None = None) -> None:
-        """``unpublished`` replaces the timeline's own layers: see probes.py."""
+        """Prepare a read of the timeline. ``unpublished`` replaces the timeline's own layers: see probes.py."""
         self.is_verification = unpublished is not None
         self._views: list[PublishedView] = []
         self._behind: tuple[Level, Lsn] | None = None  # the next ancestor, and the branch point that it has not reached yet

@@ -88,7 +88,10 @@ class PublishedView:
         era: int = 0,
         records: ctypes.c_uint64 | None = None,
     ) -> None:
-        """``in_memory`` is newest first; ``ancestor`` is the ``Timeline`` of search.h; threads add to ``records``."""
+        """Build the view.
+
+        ``in_memory`` is newest first, ``ancestor`` is the ``Timeline`` of search.h, and threads add to ``records``.
+        """
         records = ctypes.c_uint64() if records is None else records
         starts = [layer.start_lsn for layer in in_memory]
         invariant(starts == sorted(starts, reverse=True), "threads search in-memory layers from the newest to the oldest")

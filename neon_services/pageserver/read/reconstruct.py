@@ -29,7 +29,7 @@ class Redo(Protocol):
     """WAL redo as this module needs it: ``wal.redo.TenantRedo`` in production."""
 
     async def apply(self, requests: Sequence[RedoRequest]) -> list[RedoResult]:
-        """Result i belongs to request i; errors of a page are in its result."""
+        """Return one result for each request, in order. A page's error is in its result."""
 
 
 @dataclass(slots=True)

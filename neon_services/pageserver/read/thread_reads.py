@@ -119,7 +119,7 @@ class ThreadReads:
         return None if self._timeline.ancestor is None else self._timeline.ancestor.thread_reads
 
     def publish_layers(self) -> None:
-        """The layers, the cutoff or the ancestor have changed."""
+        """Publish a new view to the threads after the layers, the cutoff or the ancestor have changed."""
         timeline, ancestor = self._timeline, self._ancestor
         if self._table.files is not timeline.layer_map.view:
             self._table = FileTable(timeline.layer_map.view)
@@ -137,7 +137,7 @@ class ThreadReads:
             self._view.set(self._current.address, (self._current, ancestor))
 
     def view(self) -> PublishedView:
-        """The layers of now."""
+        """Return the view of the current layers."""
         if self._published != self._layers():
             self.publish_layers()
         return self._current
@@ -146,7 +146,7 @@ class ThreadReads:
         return self._timeline.layer_map.version, [layer.start_lsn for layer in self._timeline.in_memory_layers()]
 
     def publish_tip(self) -> None:
-        """``last_record_lsn`` has moved, perhaps into a new open layer."""
+        """Publish a new ``last_record_lsn``, and a new open layer if there is one, to the threads."""
         invariant(
             self._timeline.last_record_lsn >= self._structure.last_record_lsn, "cached pages need an LSN that never falls"
         )
@@ -154,14 +154,14 @@ class ThreadReads:
         self._tip.set(self._timeline.last_record_lsn)
 
     def stop(self) -> None:
-        """Threads begin no further read for a connection."""
+        """Keep threads from starting further reads for a connection."""
         self._stopped = True
         self._view.set(0)
 
     # -- reads
 
     def address_for(self, pinned: PinnedRead) -> int:
-        """``address``, but a verification has caches of its own."""
+        """Return the address of the C timeline for a read. A verification gets a structure with caches of its own."""
         return ctypes.addressof(self._for_verification) if pinned.is_verification else self.address
 
     def remember_size(self, tag: RelTag, lsn: Lsn, blocks: int) -> None:
@@ -181,7 +181,7 @@ class ThreadReads:
         remember: bool = True,
         stored: U32Array | None = None,
     ) -> IndexArray:
-        """Fill the rows of ``pages``; the numbers of the keys that are left, whose rows hold garbage.
+        """Fill the rows of ``pages``. Return the indexes of the keys that are left, whose rows hold garbage.
 
         With ``remember``, reconstructed pages go into the cache. Raises the errors of layers, and ConfigError
         when no redo helper can be started.
@@ -259,7 +259,7 @@ class ThreadReads:
         return values
 
     async def attempt(self, pinned: PinnedRead, read: Callable[[], None], reads: np.ndarray, compaction: bool = False) -> None:
-        """Call it in a thread, and again for as long as reads are left that lack something which can be had."""
+        """Run ``read`` in a thread, and repeat it as long as unfinished reads lack something that can be supplied."""
         started: set[int] = set()  # a helper of each pool once: a page that kills its helper must not do so for ever
         threads = self._resources.compaction_threads if compaction else self._resources.threads
         if pinned.is_verification:

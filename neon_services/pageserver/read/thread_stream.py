@@ -32,7 +32,10 @@ class ThreadStream:
     """The requests that have been received already, and the counts of the thread that goes on with them."""
 
     def __init__(self, reads: ThreadReads, version: int, received: bytes = b"", bounds_s: Sequence[float] = ()) -> None:
-        """``received`` are whole messages of at most INPUT_BYTES. The times of batches are counted up to ``bounds_s``."""
+        """Create a stream.
+
+        ``received`` has whole messages of at most INPUT_BYTES. ``bounds_s`` are the bucket bounds for the durations of batches.
+        """
         self._reads = reads
         self._version = version
         self._received = received
@@ -42,10 +45,10 @@ class ThreadStream:
         self._reported = _Statistics()
 
     def serve(self, connection: socket.socket, idle_ms: int, served: ctypes.c_uint64) -> bytes:
-        """Answer requests for pages; blocking. What was received and is not answered.
+        """Answer requests for pages, blocking, and return the bytes that were received but not answered.
 
-        Returns when another request has come, none has for a while, or the client ended the connection.
-        Raises NeonError when it is broken.
+        This returns when another kind of request has come, none has come for a while, or the client ended the connection.
+        Raises NeonError if the connection is broken.
         """
         buffer = ctypes.create_string_buffer(self._received, INPUT_BYTES)
         left = _library().pagestream_serve(

@@ -88,7 +88,10 @@ class Verification:
     # -- deltas
 
     async def _of_deltas(self, add: Sequence[Layer], remove: Sequence[Layer]) -> None:
-        """The keys are the new layers' own. The count of rows shows whether the old ones had any other."""
+        """Verify a change of delta layers on the keys of the new layers.
+
+        The count of rows shows whether the old layers had any other key.
+        """
         names, found = [layer.name for layer in (*add, *remove)], 0
         floor, lsn = min(x.lsn_start for x in names), Lsn(max(x.lsn_end for x in names) - 1)
         for layer in add:
@@ -162,7 +165,10 @@ class Verification:
     # -- the layers that reads visit
 
     async def _of_removal(self, names: Sequence[LayerName]) -> None:
-        """A read that needs a layer above the cutoff also needs it at that layer's first LSN, or at the cutoff."""
+        """Verify that no retained read needs the removed layers.
+
+        A read that needs a layer above the cutoff also needs it at that layer's first LSN, or at the cutoff.
+        """
         lsns = {lsn for name in names for lsn in self._retained_from(name.lsn_start)}
         before, after = (Snapshot(self._timeline, side.files) for side in (self._before, self._after))
         for hi, lo, at in await self._distinct_reads({(name.key_start, name.key_end) for name in names}, lsns):
@@ -196,7 +202,10 @@ def _within(ranges: Iterable[KeyRange], start: int, end: int) -> list[KeyRange]:
 
 
 def _sample(count: int, seed: int, at_least: int = _SAMPLE_MIN) -> IndexArray:
-    """A repeated step draws the same sample, so a retry cannot get a wrong result through."""
+    """Return a sorted sample of indexes.
+
+    A repeated step draws the same sample, so a retry cannot get a wrong result through.
+    """
     size = min(count, _SAMPLE_MAX, max(at_least, count // SAMPLE_EVERY))
     return np.array(sorted(random.Random(seed).sample(range(count), size)), np.int64)
 

@@ -15,7 +15,10 @@ _FIELD = "collected"
 
 
 def collected_note(cutoff_lsn: Lsn, kept_lsns: Iterable[Lsn]) -> dict[str, Any]:
-    """The record has its own cutoff, because earlier releases advance that of the index and leave the record unchanged."""
+    """Return the index field that records which history was garbage-collected.
+
+    It has its own cutoff, because earlier releases advance that of the index and leave this field unchanged.
+    """
     kept = sorted({skip_page_header(lsn) for lsn in kept_lsns if lsn < cutoff_lsn})
     return {_FIELD: {"below": format_lsn(cutoff_lsn), "except": [format_lsn(lsn) for lsn in kept]}}
 

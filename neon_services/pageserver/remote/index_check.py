@@ -16,7 +16,10 @@ from neon_services.pageserver.remote.layer_lists import LayerList, Listing
 
 
 def verify_index(layers: Listing, content: bytes, chain: Sequence[LayerList], new_list: bytes | None) -> None:
-    """``new_list`` is the content of the chain's last list, unless an earlier call has verified that."""
+    """Raise VerificationFailed if an encoded index does not name the given layers.
+
+    ``new_list`` is the content of the chain's last list, unless an earlier call has verified that.
+    """
     body, listed = json.loads(content), Listing()
     if body.get("layer_lists", []) != [one.name for one in chain]:
         raise VerificationFailed("the new index would name the wrong lists of layers")

@@ -39,7 +39,7 @@ class IndexCopies:
         return None
 
     def read_list(self, timeline_id: TimelineId, name: str) -> bytes:
-        """Unchecked; empty when there is none."""
+        """Return the local copy of a layer list without checking it, or empty bytes if there is none."""
         return self._read(f"{timeline_id}.{name}")
 
     def timelines_with_lists(self) -> list[TimelineId]:
@@ -63,9 +63,9 @@ class IndexCopies:
                 self._disk.unlink(path)
 
     def renew(self, generation: int, indexes: Mapping[TimelineId, IndexPart], running: Collection[TimelineId] = ()) -> None:
-        """Keep exactly these, which an attachment has just read. A failover waits for this, so nothing is synced.
+        """Replace the copies by exactly these indexes, which an attachment has just read.
 
-        Timelines that are ``running`` write their own.
+        A failover waits for this, so nothing is synced. Timelines that are ``running`` write their own copies.
         """
         contents = {str(i): index.to_json() for i, index in indexes.items() if i not in running}
         lists = {f"{timeline_id}.{name}" for timeline_id, index in indexes.items() for name in index.lists}

@@ -86,7 +86,7 @@ class IndexPart:
         return b"".join((b'{"checksum":"%08x",' % checksum, *parts))
 
     def to_json_with_lists(self, lists: Sequence[str], entries: dict[str, Any]) -> bytes:
-        """The content of one whose layers are those of these lists, with these further changes."""
+        """Return the content of an index whose layers are those of these lists, with the further changes in ``entries``."""
         invariant(self.has_wide_deltas, "a rollback that removes wide deltas must also remove lists")
         body = self._body(LISTS_INDEX_VERSION) | {"layer_lists": list(lists), "layer_changes": entries}
         return _canonical(body | {"checksum": f"{crc32c(_canonical(body)):08x}"})
@@ -179,7 +179,7 @@ def lists_named(content: bytes) -> list[str]:
 
 
 async def load_index(remote: RemoteStorage, key: str, content: bytes) -> IndexPart:
-    """The index with this content, and its lists. If its writer has deleted one meanwhile, the index that has replaced it.
+    """Parse an index, and fetch its lists. If its writer has deleted a list meanwhile, return the index that has replaced it.
 
     Raises CorruptionError, RemoteStorageError, and ObjectNotFound when the timeline is deleted meanwhile.
     """
@@ -202,7 +202,7 @@ async def load_index(remote: RemoteStorage, key: str, content: bytes) -> IndexPa
 
 
 async def self_contained(index: IndexPart, content: bytes) -> bytes:
-    """Content that needs no list, of the index that ``load_index`` has made of this one."""
+    """Return the index's content in a form that needs no layer list. ``index`` is what ``load_index`` made of ``content``."""
     return await asyncio.to_thread(index.to_json) if lists_named(content) else content
 
 

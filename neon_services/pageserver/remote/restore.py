@@ -43,7 +43,7 @@ class Restore:
         return [TimelineId.parse(name) for name in names if re.fullmatch("[0-9a-f]{32}", name)]
 
     async def indexes(self, generation: int, existing: Collection[TimelineId] | None = None) -> int:
-        """Restore indexes and their lists for the attachment with this generation; how many objects.
+        """Restore indexes and their lists for the attachment with this generation, and return the number of objects.
 
         Without the list of ``existing`` timelines, none is restored if another node has had the tenant since this one: that may
         have deleted a timeline so long ago that the mark is gone.
@@ -65,7 +65,7 @@ class Restore:
         return restored
 
     async def _lists_of(self, timeline_id: TimelineId, generation: int) -> int:
-        """Restore the missing and the corrupt ones that the newest index names."""
+        """Restore the missing and corrupt layer lists that the newest index names, and return their number."""
         prefix, restored = timeline_prefix(self._shard, timeline_id), 0
         try:
             _, content = await read_newest(self._remote, LayerOwner(self._shard, timeline_id, generation))
@@ -83,7 +83,7 @@ class Restore:
         return restored
 
     async def layers(self, generation: int, existing: Collection[TimelineId]) -> int:
-        """Restore the missing layers that these timelines' newest indexes name, up to this generation; how many."""
+        """Restore the missing layers that these timelines' newest indexes name, up to this generation. Return the count."""
         local, restored = [timeline_id for timeline_id in self.local_timelines() if timeline_id in existing], 0
         present = set(await self._remote.list_keys(timelines_prefix(self._shard)) if local else ())
         for timeline_id in local:
@@ -122,7 +122,7 @@ class Restore:
 
 
 async def is_intact(content: bytes, name: LayerName, timeline_id: TimelineId, size: int) -> bool:
-    """Whether these bytes are that layer."""
+    """Return whether the bytes are an intact file of the named layer."""
 
     async def read(start: int, end: int) -> bytes:
         return content[start:end]

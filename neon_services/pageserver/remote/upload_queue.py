@@ -280,7 +280,10 @@ class UploadQueue:
             self._progress.notify_all()
 
     async def _upload_index(self, index: IndexPart) -> list[str]:
-        """Upload the index, with a new layer list if one is due. Return the keys of the lists that the index no longer names."""
+        """Upload the index, with a new layer list if one is due.
+
+        Return the keys of the lists that the index no longer names.
+        """
         usable = [] if any(one.name in self._distrusted for one in self._lists) else self._lists
         encode = partial(_encode, index, usable, self._generation)
         try:

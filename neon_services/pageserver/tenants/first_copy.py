@@ -63,7 +63,10 @@ def _origin(message: bytes) -> Origin:
 
 
 async def _finish(timeline: Timeline, importer: FileImporter, found: ControlFile, origin: Origin, start_lsn: Lsn) -> None:
-    """pg_control is copied last. Its counters may be ahead of the start, but not of the backup's end."""
+    """Validate the backup's pg_control, which is copied last, and finish the import.
+
+    Its counters may be ahead of the start, but not of the backup's end.
+    """
     if found.pg_control_version != postgres_major(timeline.pg_version).control_version:
         raise ProtocolViolation(f"the base backup is not of Postgres {timeline.pg_version}")
     if origin.start_lsn != start_lsn or origin.consistent_lsn < start_lsn:

@@ -38,7 +38,7 @@ UPDATE pg_collation SET collversion = pg_collation_actual_version(oid) WHERE col
 
 
 def _line(statement: str, *parts: sql.Composable) -> str:
-    """Single-user mode ends a statement at the end of its line."""
+    """Format a statement as one line, because single-user mode ends a statement at the end of its line."""
     return sql.SQL(" ".join(statement.split())).format(*parts).as_string() + "\n"
 
 

@@ -86,7 +86,7 @@ def _append(path: Path, content: bytes) -> None:
 
 
 async def _hide_old_state(ancestor: Timeline, lsn: Lsn, replaced: list[RelTag], first_lsn: Lsn) -> RowBuilder:
-    """Tombstones for what the import might not overwrite."""
+    """Return tombstones for the ancestor's keys that the import might not overwrite."""
     rows = RowBuilder(b"")
     for tag in replaced:
         rows.put_tombstone(keys.relation_exists(tag), first_lsn)

@@ -253,7 +253,8 @@ class TenantManager:
         self.copies[shard].follow(heatmap)
 
     async def restore_objects(self, shard: TenantShardId, generation: int, existing: Collection[TimelineId]) -> dict[str, int]:
-        """Upload what the bucket lacks of these timelines from this node's files; how many indexes and layers that was.
+        """Upload the timelines' objects that the bucket lacks from this node's files, and return the numbers of indexes and
+        layers.
 
         ``generation`` is the tenant's newest. Raises ApiError 409, 503, RemoteStorageError.
         """

@@ -112,7 +112,7 @@ class Secondary:
         return sorted((at / name for at in timelines for name in disk.names(at)), key=lambda path: -rank.get(path, len(rank)))
 
     def evict(self, wanted_bytes: float) -> int:
-        """Delete copies until so many bytes are free; how many are."""
+        """Delete copies until the requested bytes are free, and return how many bytes were freed."""
         freed, disk = 0, self._downloads.disk
         for path in self.files() if wanted_bytes > 0 and self._index_copies.generation() is None else ():
             if freed < wanted_bytes and not path.suffix:

@@ -38,7 +38,10 @@ def _identifier(control: ControlFile) -> bytes:
 
 
 def _image_name(checkpoint_lsn: Lsn) -> LayerName:
-    """Just below the open layer, which begins at the checkpoint: a read goes on only with older files."""
+    """Return the name of the template's image layer.
+
+    It lies just below the open layer, which begins at the checkpoint, because a read goes on only with older files.
+    """
     return LayerName.image(KEY_MIN, RELATIONS_END, Lsn(checkpoint_lsn - 1))
 
 
@@ -54,7 +57,10 @@ class Template:
 
     @classmethod
     def read(cls, data: Path, pg_version: int, control: ControlFile, checkpoint_record: bytes, with_image: bool) -> "Template":
-        """Blocks. ``with_image``: it writes a file beside the data directory. Raises CorruptionError."""
+        """Read a template from a data directory, blocking.
+
+        With ``with_image``, write a file beside that directory. Raises CorruptionError.
+        """
         batches, sizes = read_data_directory(data, pg_version, control)
         values: dict[tuple[int, int], bytes] = {}
         for batch in batches:
@@ -64,7 +70,10 @@ class Template:
         return cls(control, checkpoint_record, image, values, sizes, _frames(data, control))
 
     def new_control(self) -> ControlFile:
-        """The identifier has the time in its upper half, as initdb's has."""
+        """Return the control file with a new system identifier and nonce.
+
+        The identifier has the time in its upper half, as initdb's has.
+        """
         identifier, nonce = int(time.time()) << 32 | secrets.randbits(32), self.control.mock_authentication_nonce
         return dataclasses.replace(
             self.control, system_identifier=identifier, mock_authentication_nonce=secrets.token_bytes(len(nonce))

@@ -71,7 +71,10 @@ class Tenant(TenantTimelines):
     # -- loading
 
     async def _load_and_serve(self) -> None:
-        """Whatever fails is tried again by the supervisor; until then clients are told the reason."""
+        """Load the tenant and start to serve it.
+
+        The supervisor retries after a failure, and until then clients are told the reason.
+        """
         try:
             async with self.node.loads.take(self):
                 await self._load()
@@ -122,7 +125,7 @@ class Tenant(TenantTimelines):
                 self._start_timeline(timeline_id, indexes[timeline_id])
 
     async def _read_indexes(self, unread: dict[TimelineId, str], indexes: dict[TimelineId, IndexPart]) -> None:
-        """A few at a time, so that the timelines which computes wait for can go first, and start at once."""
+        """Read the indexes a few at a time, so that the timelines which computes wait for can go first, and start at once."""
         while unread:
             some = list(itertools.islice(unread, self.node.indexes_at_once))
             if len(some) < len(unread):
@@ -140,7 +143,10 @@ class Tenant(TenantTimelines):
                     self._start_timeline(timeline_id, indexes[timeline_id])
 
     def _leave_out_baseless(self, indexes: dict[TimelineId, IndexPart]) -> None:
-        """A branch without layers of its own is the remains of a failed creation, which a client may repeat."""
+        """Drop the indexes of branches whose branch point was garbage-collected.
+
+        Such a branch without layers of its own is the remains of a failed creation, which a client may repeat.
+        """
         for timeline_id in [i for i, index in indexes.items() if has_lost_its_base(index, indexes)]:
             reason = "garbage collection of its ancestor has removed the history in which it begins"
             if indexes.pop(timeline_id).layers:

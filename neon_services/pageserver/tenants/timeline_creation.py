@@ -159,7 +159,7 @@ class TimelineCreation:
         ancestor: Timeline | None = None,
         ancestor_lsn: Lsn = INVALID_LSN,
     ) -> Timeline:
-        """A timeline that exists only when it is filled."""
+        """Create a timeline with ``fill``. The timeline exists only once it is filled."""
         made: list[Timeline] = []
 
         def make(initdb_lsn: Lsn, *, first_lsn: Lsn | None = None, pg_version: int | None = None) -> Timeline:

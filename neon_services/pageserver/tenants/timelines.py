@@ -26,7 +26,7 @@ class TimelineFactory(Protocol):
     """Makes the object of a timeline that is to be filled."""
 
     def __call__(self, initdb_lsn: Lsn, *, first_lsn: Lsn | None = None, pg_version: int | None = None) -> Timeline:
-        """``initdb_lsn`` is where it can be read from; values may be ingested from ``first_lsn`` on."""
+        """Return an empty timeline that is readable from ``initdb_lsn``. Values may be ingested from ``first_lsn`` on."""
 
 
 class TimelineServices(Protocol):
@@ -38,10 +38,10 @@ class TimelineServices(Protocol):
         """Run initdb, call ``make(initdb_lsn)`` and import the data directory into the timeline."""
 
     def activated(self, timeline: Timeline) -> None:
-        """The timeline serves: start receiving WAL."""
+        """Start receiving WAL for a timeline that has become active."""
 
     async def stopping(self, timeline: Timeline) -> None:
-        """The timeline is about to stop: stop receiving WAL."""
+        """Stop receiving WAL for a timeline that is about to stop."""
 
 
 @dataclass(slots=True)
@@ -86,7 +86,7 @@ class TenantTimelines:
         return timeline
 
     def refuse_if_superseded(self, timeline: Timeline) -> None:
-        """Raise ApiError if the tenant has a newer attachment, which would not know of timelines that are made or deleted here."""
+        """Raise ApiError if the tenant has a newer attachment, which would not know of timelines made or deleted here."""
         if timeline.uploads.superseded:
             raise ApiError(
                 409, f"tenant {self.shard} is attached elsewhere with a newer generation: make and delete timelines there"

@@ -66,7 +66,10 @@ class UnfinishedCopies:
     async def receive(
         self, ttid: TenantTimelineId, importer: Importer, begin: Callable[[list[bytes]], AsyncIterator[bytes]]
     ) -> Timeline:
-        """``begin`` sends what is stored, and gives the follower's messages. Raises what the importer raises."""
+        """Start or resume a first copy, and return its timeline.
+
+        ``begin`` sends what is stored, and gives the follower's messages. Raises what the importer raises.
+        """
         feeder = object()
         copy = await self._take(ttid, importer, feeder)
         messages = begin(encode_stored(copy.origin, copy.stored))

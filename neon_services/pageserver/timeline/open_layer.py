@@ -26,7 +26,7 @@ class OpenLayer:
         self.stopped_at = math.inf  #: when the last rows came, if they marked a clean stop
 
     def append(self, batch: ValueBatch) -> int:
-        """Add rows, all at or above ``start_lsn``; the memory that the layer takes now."""
+        """Add rows, all at or above ``start_lsn``, and return the memory that the layer now takes."""
         if self.layer is None:
             self.layer = InMemoryLayer(self.start_lsn)
             self._open_since = time.monotonic()

@@ -107,14 +107,14 @@ class Relations:
         return size
 
     def set_all(self, sizes: dict[RelTag, int], lsn: Lsn) -> None:
-        """Import: these are all forks that exist, from ``lsn`` on."""
+        """Record, for an import, all forks that exist from ``lsn`` on."""
         self._tip = {tag: (lsn, size) for tag, size in sizes.items()}
         self._newest_lsn = lsn
         self._complete = True
         self.logical_size = PAGE_SIZE * sum(sizes.values())
 
     def set_tip_size(self, tag: RelTag, lsn: Lsn, size: int | None) -> None:
-        """Ingest: the fork has this size from ``lsn`` on (None: it is gone)."""
+        """Record, for ingest, the fork's size from ``lsn`` on, or None if it was dropped."""
         before = self._tip.get(tag)
         change = ((size or 0) - (before[1] or 0 if before else 0)) * PAGE_SIZE
         if self.logical_size is not None:

@@ -250,7 +250,7 @@ class Timeline:
         return self._index.archived_at is not None
 
     async def set_archived(self, archived: bool) -> None:
-        """Make it durable."""
+        """Archive or unarchive the timeline, and wait until the index in the bucket says so."""
         self._index = dataclasses.replace(self._index, archived_at=naive_now() if archived else None)
         self.uploads.upload([])
         await self.uploads.wait()
@@ -313,7 +313,10 @@ class Timeline:
         await self.layer_map.environment.memory.wait_for_room()
 
     def freeze(self) -> Lsn:
-        """Close the open layer at ``last_record_lsn``; the LSN that ``disk_consistent_lsn`` reaches when all is flushed."""
+        """Close the open layer at ``last_record_lsn``.
+
+        Return the LSN that ``disk_consistent_lsn`` reaches when all is flushed.
+        """
         frozen = self._open.freeze(self.last_record_lsn)
         self.layer_map.environment.memory.opened(self, 0)
         if frozen is not None:
@@ -321,7 +324,7 @@ class Timeline:
         return Lsn(self._open.start_lsn - 1)
 
     def compute_has_stopped(self) -> None:
-        """The last record was the mark of a clean stop."""
+        """Record that the last ingested record was the mark of a clean shutdown."""
         self._open.stopped_at = time.monotonic()
 
     def freeze_if_due(self) -> None:
@@ -335,7 +338,7 @@ class Timeline:
             self.freeze()
 
     async def freeze_and_flush(self) -> Lsn:
-        """Freeze and wait until everything is in layer files; the new ``disk_consistent_lsn``."""
+        """Freeze, wait until everything is in layer files, and return the new ``disk_consistent_lsn``."""
         target = self.freeze()
         await self._flusher.wait()
         return target
@@ -359,7 +362,7 @@ class Timeline:
                     self._rewrite = None  # its result or traceback would keep removed layers from being deleted
 
     async def verify_and_replace(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = ()) -> None:
-        """``replace_layers``, unless that would change a read: then it deletes the new files and raises VerificationFailed."""
+        """Do ``replace_layers``, unless that would change a read: then delete the new files and raise VerificationFailed."""
         self.replace_layers(add=add, remove=remove, draft=await self.verifier.change(add, remove))
 
     def replace_layers(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = (), draft: Draft | None = None) -> None:
@@ -471,7 +474,7 @@ class Timeline:
         return values
 
     def view_for_threads(self) -> PublishedView:
-        """The layers of now, for a read in C."""
+        """Return the view of the current layers, for a read in C."""
         return self.thread_reads.view()
 
     async def get(self, key_hi: int, key_lo: int, lsn: Lsn) -> bytes:
@@ -482,7 +485,10 @@ class Timeline:
         raise value
 
     async def scan(self, start_hi: int, start_lo: int, end_hi: int, end_lo: int, lsn: Lsn) -> list[tuple[int, int, bytes]]:
-        """Return all existing values of the keys in ``[start, end)``, in key order. This is meant for ranges of metadata keys."""
+        """Return all existing values of the keys in ``[start, end)``, in key order.
+
+        This is meant for ranges of metadata keys.
+        """
         with self.retention_at(lsn).reading(lsn):
             hi, lo = await keys_in_range(self, (start_hi, start_lo), (end_hi, end_lo), lsn)
             values = await self.get_many(hi, lo, lsn)

@@ -51,11 +51,11 @@ class TimelineUploads:
 
     @property
     def remote_consistent_lsn_visible(self) -> Lsn:
-        """Return the remote consistent LSN that safekeepers may be told, because the generation was validated after its upload."""
+        """Return the remote consistent LSN that safekeepers may be told: the generation was validated after its upload."""
         return self._validated_lsn
 
     def validated(self, lsn: Lsn) -> None:
-        """Our generation was the newest after ``remote_consistent_lsn`` was ``lsn``."""
+        """Record that this generation was still the newest after ``remote_consistent_lsn`` had reached ``lsn``."""
         self._validated_lsn = max(self._validated_lsn, lsn)
 
     @property
@@ -184,7 +184,10 @@ class TimelineUploads:
             )
 
     def index_is_uploaded(self, index: IndexPart, newest: bool) -> None:
-        """This index is in remote storage now, and ``newest``: nobody has attached the tenant with a newer generation."""
+        """Record that an index is in remote storage.
+
+        ``newest`` says that the tenant has no attachment with a newer generation.
+        """
         self._layer_map.mark_uploaded(index.layers)
         self.index_lists = index.lists
         self._remote_consistent.advance(index.disk_consistent_lsn)

@@ -63,7 +63,7 @@ class Verifier:
             await Verification(self._timeline, draft, frozen).of_change(add, ())
 
     async def change(self, add: Sequence[Layer], remove: Sequence[Layer]) -> Draft:
-        """The layer map that was verified."""
+        """Verify a change of the layers, and return its draft."""
         layer_map = self._timeline.layer_map
         with self._verifying(add):
             make = partial(drafted, layer_map.view, layer_map.listing, add, remove)

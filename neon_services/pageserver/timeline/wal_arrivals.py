@@ -31,9 +31,9 @@ class WalArrivals:
         return self.notes[-1][0] if self.notes else INVALID_LSN
 
     def clocks(self, own_s: float, newest_commit_s: float | None, monotonic_s: float) -> tuple[float, float]:
-        """The time by the clock that is behind, and by the one that is ahead.
+        """Return the time by the clock that is behind and by the clock that is ahead, of this node's and the compute's.
 
-        While no other commit is known, the compute's goes on by ``monotonic_s``, which nobody sets.
+        While no newer commit is known, the compute's clock advances by ``monotonic_s``, which cannot be set.
         """
         if newest_commit_s is not None and (self._newest_commit is None or self._newest_commit[0] != newest_commit_s):
             self._newest_commit = newest_commit_s, monotonic_s

@@ -63,7 +63,10 @@ class Candidates:
         self._failures: dict[int, _Failures] = {}
 
     def update(self, message: Any, now: float) -> None:
-        """A SafekeeperTimelineInfo or SafekeeperDiscoveryResponse of this timeline. Without an address it is for others."""
+        """Record a SafekeeperTimelineInfo or SafekeeperDiscoveryResponse of this timeline.
+
+        A message without an address is not meant for pageservers, and is ignored.
+        """
         if not message.safekeeper_connstr:
             return
         zone = message.availability_zone if message.HasField("availability_zone") else None
@@ -84,7 +87,7 @@ class Candidates:
         }
 
     def connection_failed(self, safekeeper_id: int, started_at: float) -> float:
-        """Cool down, counted from the start of the connection; how many seconds."""
+        """Back off from a safekeeper, and return the delay in seconds, which counts from the start of the connection."""
         failures = self._failures.setdefault(safekeeper_id, _Failures())
         failures.count += 1
         delay = backoff.delay_s(failures.count, _BACKOFF_FIRST_S, _BACKOFF_MAX_S, _BACKOFF_FACTOR)
@@ -92,14 +95,14 @@ class Candidates:
         return delay
 
     def made_progress(self, safekeeper_id: int) -> None:
-        """WAL of it was ingested: it is healthy."""
+        """Clear a safekeeper's failures, because WAL from it was ingested."""
         self._failures.pop(safekeeper_id, None)
 
     def __len__(self) -> int:
         return len(self._known)
 
     def all(self) -> list[Candidate]:
-        """The known ones, by id."""
+        """Return the known candidates, ordered by id."""
         return [self._known[number] for number in sorted(self._known)]
 
     def choose(self, now: float, rules: Rules) -> Candidate | None:

@@ -270,7 +270,7 @@ class WalConnection:
             timer.cancel()
 
     def _resume(self, client: pgclient.PgClient, done_lsn: Lsn) -> None:
-        """The chunk that is decoded ahead counts as part of the buffer."""
+        """Resume reading if the buffer has drained enough. The chunk that is decoded ahead counts as part of the buffer."""
         if (
             self.view.is_paused
             and self._received_lsn - done_lsn < BUFFER_HIGH_BYTES // 2

@@ -70,7 +70,7 @@ class WalReceiver:
         self._last_connection: WalConnection | None = None
 
     def start(self) -> None:
-        """Begin."""
+        """Start receiving WAL in the background."""
         subject = f"timeline {self._timeline}"
         self._tasks = [
             *(supervise("listening to the broker", partial(self._listen, one), subject=subject) for one in self._brokers),
@@ -125,7 +125,10 @@ class WalReceiver:
     # -- tasks
 
     def _begin_computing_size(self) -> None:
-        """A compute writes: ingest keeps the size up to date, and feedback carries it through safekeepers to the compute."""
+        """Start to compute the logical size, because a compute writes.
+
+        Ingest then keeps the size up to date, and feedback carries it through safekeepers to the compute.
+        """
         subject = f"timeline {self._timeline}"
         self._size_task = supervise("computing the logical size", self._compute_logical_size, subject=subject)
 

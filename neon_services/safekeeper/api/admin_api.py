@@ -49,14 +49,13 @@ def control_of_copy(source: ControlFile, target: TenantTimelineId, until_lsn: Ls
 
 
 class AdminApi:
-    """The endpoints."""
+    """The HTTP handlers for administering timelines."""
 
     def __init__(self, config: SafekeeperConfig, timelines: Timelines) -> None:
         self._config = config
         self._timelines = timelines
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
-        """Register everything."""
         router.add_patch(TIMELINE_PATH + "/control_file", scoped(Needs.SERVICE, self.patch_control_file))
         router.add_post("/v1/tenant/{tenant_id}/timeline/{source_timeline_id}/copy", scoped(Needs.SERVICE, self.copy))
 

@@ -84,7 +84,7 @@ async def _status_of_errors(request: web.Request, handler: Endpoint) -> web.Stre
 
 
 class HttpApi:
-    """The endpoints."""
+    """The handlers of the safekeeper's HTTP API."""
 
     def __init__(self, config: SafekeeperConfig, timelines: Timelines, remote_deletion: RemoteDeletion | None = None) -> None:
         self._config = config

@@ -38,7 +38,7 @@ STALL_TIMEOUT_S = 60.0
 
 
 class MembershipApi:
-    """The endpoints."""
+    """The HTTP handlers for membership changes and copies of timelines."""
 
     def __init__(self, config: SafekeeperConfig, timelines: Timelines) -> None:
         self._config = config
@@ -46,7 +46,6 @@ class MembershipApi:
         self._puller = TimelinePuller(timelines, config.node_id, sync=config.sync, access=config.access.peers())
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
-        """Register everything."""
         router.add_put(TIMELINE_PATH + "/membership", scoped(Needs.SERVICE, self.membership))
         router.add_put(TIMELINE_PATH + "/exclude", scoped(Needs.SERVICE, self.exclude))
         router.add_post(TIMELINE_PATH + "/term_bump", scoped(Needs.SERVICE, self.term_bump))

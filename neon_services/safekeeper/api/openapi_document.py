@@ -47,7 +47,7 @@ _ERRORS = {
 
 
 def _operation(schemas: Schemas, method: str, path: str, route: Operation, needed: Needs | None) -> Json:
-    """Bad input (400) and unexpected failures (500, 503) are possible everywhere."""
+    """Return a route's OpenAPI operation. Bad input (400) and unexpected failures (500, 503) are possible on every route."""
     errors = [400, 500, 503, *route.errors, *([] if route.body is None else [413])]
     if needed is Needs.NOTHING:
         return schemas.describe(method, path, replace(route, errors=errors), _PATH_TYPES) | {"security": []}

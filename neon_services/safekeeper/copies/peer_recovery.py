@@ -158,7 +158,7 @@ class PeerRecovery:
                 task.add_done_callback(lambda _, timeline=timeline: self._running.pop(timeline, None))  # type: ignore[misc]
 
     def _refusal(self, timeline: Timeline) -> str | None:
-        """A full disk takes no WAL from peers either."""
+        """Return why the timeline accepts no WAL, or None. A full disk takes no WAL from peers either."""
         return self._timelines.disk_refusal or timeline.wal_refusal
 
     async def _attempt(self, timeline: Timeline, peer: Peer) -> None:
@@ -183,7 +183,7 @@ class PeerRecovery:
         return f"https://{peer.https_connstr}"
 
     async def _recover(self, timeline: Timeline, peer: Peer) -> bool:
-        """Whether the timeline has caught up."""
+        """Fetch WAL from a peer, and return whether the timeline has caught up."""
         async with self._access.session() as session:
             donor = await self._access.client(session, self._http_url(peer)).status(timeline.ttid)
         wanted = plan(timeline.acceptor, donor)
@@ -253,7 +253,7 @@ class _Follower:
         self.following = False
 
     def take(self, message: XLogData) -> None:
-        """WAL has come. Raises NeonError when a leader or a new configuration came first."""
+        """Append and flush WAL from the donor. Raises NeonError if a leader or a new configuration came first."""
         if not self.following:
             self.begin()  # the log is cut only when there is something to put there
         self._say(self._wanted.append(message.start_lsn, bytes(message.data)))

@@ -57,7 +57,7 @@ class PullRequest:
 
     @property
     def generation(self) -> int:
-        """The membership generation of whoever asks; 0 without one."""
+        """Return the requester's membership generation, or 0 without one."""
         return self.mconf.generation if self.mconf is not None else 0
 
 
@@ -148,7 +148,7 @@ class TimelinePuller:
                 await asyncio.to_thread(shutil.rmtree, staged, True)
 
     def _found_here(self, request: PullRequest) -> bool:
-        """The timeline is here; it follows the request's configuration now."""
+        """Return whether the timeline is already here, and if so switch it to the request's configuration."""
         if request.require_all_hosts and request.ttid in self._timelines.broken:
             return False
         timeline = self._timelines.find_or_admit(request.ttid, request.generation)

@@ -71,7 +71,7 @@ class RestoredLog:
 async def restore(
     timelines: Timelines, ttid: TenantTimelineId, mconf: MembershipConfiguration, pageserver_lsn: Lsn, *, sync: bool = True
 ) -> Lsn:
-    """Make the timeline from object storage; up to which position it was kept.
+    """Create the timeline from object storage, and return the LSN up to which it was kept.
 
     ``pageserver_lsn`` is the end of what the pageserver has. Raises NothingToRestore, RestoreRefused, CorruptionError,
     RemoteStorageError, OSError, and as Timelines.publish().
@@ -96,9 +96,9 @@ async def restore(
 async def restore_survivor(
     timelines: Timelines, ttid: TenantTimelineId, mconf: MembershipConfiguration, pageserver_lsn: Lsn, *, sync: bool = True
 ) -> bool:
-    """This member has the timeline, and a majority has lost it: put what is kept elsewhere in its place, if that is more.
+    """Replace this member's copy of a timeline that a majority has lost, if more of it is kept elsewhere.
 
-    Whether it was. Raises TimelineNotFound, StaleGeneration, and as restore().
+    Return whether the copy was replaced. Raises TimelineNotFound, StaleGeneration, and the errors of restore().
     """
     timeline = timelines.get(ttid)
     acceptor = timeline.acceptor
@@ -155,8 +155,10 @@ async def _install(
 
 
 async def _parted(timeline: Timeline, remote: RemoteWal, offloaded: Offloaded, pageserver_lsn: Lsn) -> bool:
-    """Whether the log here, behind what it knows as committed, is another one than that of the pageserver, which has nothing
-    else, or of the last full segment."""
+    """Return whether the local log beyond its commit_lsn diverges from the pageserver's WAL or from the last full segment.
+
+    The pageserver has only committed WAL.
+    """
     commit_lsn, flush_lsn, end = timeline.acceptor.commit_lsn, timeline.acceptor.flush_lsn, offloaded.full_end
     reader = timeline.reader()
     try:
@@ -182,7 +184,7 @@ def restored_state(
     mconf: MembershipConfiguration,
     promised: int = 0,
 ) -> AcceptorState:
-    """The control file's part: what this member may claim, which has promised this term."""
+    """Return the acceptor state that a restored member may claim, given the term that it has ``promised``."""
     # no object tells the last terms of the lost members; the seconds since 1970 are more than all elections there can have been
     term = max([int(time.time()), promised + 1, *(part.term + 1 for part in offloaded.partials)])
     start, end = restored.start_lsn, restored.end_lsn
@@ -204,7 +206,7 @@ def restored_state(
 
 
 async def _any_page_header(remote: RemoteWal, names: list[str]) -> framing.PageHeader:
-    """Every segment begins with its size, the system's id and the Postgres major."""
+    """Return the header of any segment's first page, which has the segment size, the system's id and the Postgres major."""
     wal = [name for name in names if Offloaded.of([name], WAL_SEGMENT_SIZE).end_lsn]
     if not wal:
         raise NothingToRestore(f"object storage has no WAL below {remote.key('')}")
@@ -258,7 +260,7 @@ async def read_log(remote: RemoteWal, offloaded: Offloaded, pageserver_lsn: Lsn)
 
 @dataclass(slots=True)
 class _Chain:
-    """The segment in question and the one before it, whose bytes are committed; it is empty where the WAL begins."""
+    """A segment and the one before it, whose bytes are committed. The earlier one is empty where the WAL begins."""
 
     remote: RemoteWal
     size: int

@@ -66,7 +66,10 @@ class Snapshot:
 
     @classmethod
     def of(cls, timeline: Timeline) -> "Snapshot":
-        """The timeline as it is now, for another member; saves the control file. Raises as above, Cancelled, WalStoreError."""
+        """Save the control file, and return a snapshot of the timeline for another member.
+
+        Raises SnapshotRefused, Cancelled, WalStoreError.
+        """
         timeline.run(timeline.acceptor.persist_volatile())
         state, end_lsn = timeline.acceptor.state, timeline.store.flush_lsn
         begin = min(state.remote_consistent_lsn, state.backup_lsn, state.commit_lsn, end_lsn)

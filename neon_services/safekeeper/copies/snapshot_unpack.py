@@ -53,17 +53,20 @@ class Unpacked:
 
     @property
     def position(self) -> tuple[int, int]:
-        """(last_log_term, flush_lsn): how good the log is."""
+        """Return (last_log_term, flush_lsn), by which logs are compared."""
         return term_history.last_log_term(self.control.acceptor.term_history, self.flush_lsn), self.flush_lsn
 
 
 class SnapshotUnpacker:
-    """Feed it the stream; then ``finish``."""
+    """Unpacks a snapshot into a directory. Call ``feed`` with the stream, and then ``finish``."""
 
     def __init__(
         self, directory: Path, ttid: TenantTimelineId, *, sync: bool = True, node_id: int | None = None, bucket: bool = False
     ) -> None:
-        """``node_id``: whose copy it will be; ``bucket``: whether this node can read object storage."""
+        """Prepare to unpack a copy for the safekeeper ``node_id``.
+
+        ``bucket`` says whether this node can read object storage.
+        """
         self._node_id = node_id
         self._bucket = bucket
         self._directory = directory
@@ -80,7 +83,7 @@ class SnapshotUnpacker:
         self._wal: _WalCheck | None = None
 
     def feed(self, data: bytes) -> None:
-        """Write what this piece brings. Raises CorruptionError, OSError or Cancelled."""
+        """Write the next piece of the stream to the files. Raises CorruptionError, OSError or Cancelled."""
         with self._lock:
             if self._closed:
                 raise Cancelled(f"the copy of timeline {self._ttid} was aborted")
@@ -195,9 +198,9 @@ class SnapshotUnpacker:
             return Unpacked(adopted, flush_lsn, self._next - self._first if self._first >= 0 else 0)
 
     def _is_all(self, control: ControlFile) -> bool:
-        """Whether nothing can be missing although there is no end mark, which safekeepers of Neon's do not send.
+        """Return whether the snapshot is complete although it has no end mark, which upstream Neon's safekeepers do not send.
 
-        The control file says when it comes alone; else the last segment, and no other, is called partial.
+        The control file says when it comes alone. Otherwise the last segment, and no other, is called partial.
         """
         return self._reader.between_members and (self._partial_seen or control.offloaded_flush_lsn is not None)
 
@@ -243,7 +246,10 @@ def check_recovery(directory: Path, segment_size: int, commit_lsn: Lsn, flush_ls
 
 
 def make_resident(directory: Path, unpacked: Unpacked, segment_size: int, *, sync: bool) -> Unpacked:
-    """The last segment of an evicted timeline's copy is there now: the directory is whole. Raises CorruptionError, OSError."""
+    """Mark an evicted timeline's copy as resident, now that its last segment is in the directory.
+
+    Raises CorruptionError, OSError.
+    """
     check_recovery(directory, segment_size, unpacked.control.acceptor.commit_lsn, unpacked.flush_lsn)
     control = replace(unpacked.control, offloaded_flush_lsn=None)
     control.save(directory, sync=sync)
@@ -298,7 +304,7 @@ class _WalCheck:
 
 
 def continuation_end(page: int, remaining: int, segment_size: int) -> Lsn:
-    """Return the end LSN of a record that continues on this page with ``remaining`` bytes, or the page's start if none remain."""
+    """Return the end LSN of a record that continues on this page with ``remaining`` bytes, or the page's start for 0."""
     end = page
     while remaining:
         header = page_header_size(page, segment_size)

@@ -40,7 +40,7 @@ def _file(content: bytes, name: str) -> web.Response:
 
 
 class DebugApi:
-    """The endpoints."""
+    """The HTTP handlers for failpoints and profiles."""
 
     def __init__(self) -> None:
         self._profiler: CpuProfiler | None = None
@@ -53,7 +53,6 @@ class DebugApi:
         return self._profiler is not None
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
-        """Register everything."""
         router.add_put("/v1/failpoints", scoped(Needs.SERVICE, self.failpoints))
         router.add_get("/profile/cpu", scoped(Needs.NOTHING, self.profile_cpu), allow_head=False)
         router.add_get("/profile/heap", scoped(Needs.NOTHING, self.profile_heap), allow_head=False)

@@ -32,7 +32,10 @@ _MAX_SLEEP_MS = 3_600_000
 
 
 class FailpointPanic(Exception):
-    """The exception that the action ``panic`` raises. It is not a NeonError, so that no handler of expected errors catches it."""
+    """The exception that the action ``panic`` raises.
+
+    It is not a NeonError, so that no handler of expected errors catches it.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +164,7 @@ _enabled = False
 
 
 def declare(name: str, *, can_wait: bool = False) -> Failpoint:
-    """A place in the code, once per process, when its module is loaded. ``can_wait``: it is reached by ``reach()``."""
+    """Declare a failpoint, once per process, when its module is loaded. ``can_wait`` says that the code uses ``reach()``."""
     assert name not in _declared
     _declared[name] = Failpoint(name, can_wait)
     return _declared[name]

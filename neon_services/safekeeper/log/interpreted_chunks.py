@@ -99,7 +99,10 @@ class ChunkSource:
 
 
 def _forget_failure(task: asyncio.Task[Any]) -> None:
-    """Mark a task's exception as retrieved. Each waiting reader gets the exception, and it does not matter once all have gone."""
+    """Mark a task's exception as retrieved.
+
+    Each waiting reader gets the exception, and it does not matter once all have gone.
+    """
     if not task.cancelled():
         task.exception()
 
@@ -188,7 +191,7 @@ class InterpretedReaders:
         source.close()
 
     def leave(self, shared: SharedChunks) -> None:
-        """A reader with shared chunks is gone; they are forgotten with the last one."""
+        """Release one reader's use of the shared chunks, and drop them with the last reader."""
         shared.users -= 1
         if not shared.users:
             self._shared = None

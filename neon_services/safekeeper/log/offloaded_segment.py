@@ -63,7 +63,10 @@ async def bring_back(directory: Path, control: ControlFile, segment_size: int, r
 
 
 async def _from_peers(remote: RemoteWal, own: PartialObject, start: Lsn, segment_size: int) -> bytes | None:
-    """Two logs of one term agree as far as both go, and any two logs as far as both are committed."""
+    """Return the segment from a peer's objects that must match this node's, or None.
+
+    Two logs of one term agree as far as both go, and any two logs as far as both are committed.
+    """
     stored, end, segment = Offloaded.of(await remote.names(), segment_size), own.flush_lsn, own.flush_lsn // segment_size
     others = [other for other in stored.partials if (other.flush_lsn - 1) // segment_size == segment and other != own]
     if segment in stored.segments:

@@ -141,7 +141,7 @@ class RemoteWal:
         return [key.removeprefix(self._prefix) for key in await self.storage.list_keys_after(self._prefix, self.key(name))]
 
     async def has_whole(self, name: str, segment_size: int) -> bool:
-        """Reads the object's last byte. Raises RemoteStorageError."""
+        """Return whether the object exists in full, by reading its last byte. Raises RemoteStorageError."""
         size = _promised_size(name, segment_size)
         try:
             return bool(await self.storage.get(self.key(name), size - 1, size))

@@ -91,7 +91,7 @@ class SegmentDirectory:
             wait([prepared])
 
     def create(self, segment: int) -> int:
-        """A new, empty ``.partial`` file for the segment; its descriptor. Uses the prepared file when there is one."""
+        """Create the segment's empty ``.partial`` file, from the prepared file if there is one. Return its descriptor."""
         prepared, self._prepared = self._prepared, None
         scratch = self.path / SCRATCH_NAME
         if prepared is not None:
@@ -233,7 +233,7 @@ class SegmentDirectory:
             self.sync_directory()
 
     def remove_below(self, segment: int) -> list[int]:
-        """Delete the complete segments below this one, from the lowest up; their numbers."""
+        """Delete the complete segments below this one, from the lowest up, and return their numbers."""
         numbers = [number for number in sorted(self.existing()) if number < segment]
         for number in numbers:
             self._unlink(number)

@@ -31,7 +31,7 @@ _PAGE_ADDRESS = struct.Struct("<8xQ")  # xlp_pageaddr of a page header
 
 
 class TimelineStorage:
-    """See the module's text. Make it with ``load``."""
+    """The control file and the log of one timeline on disk. Create it with ``load``."""
 
     def __init__(self, directory: Path, control: ControlFile, *, sync: bool, disk: Disk = REAL_DISK) -> None:
         self.directory = directory
@@ -54,7 +54,10 @@ class TimelineStorage:
         self.store.recover(self.control.acceptor.commit_lsn, offloaded_flush_lsn=self.control.offloaded_flush_lsn)
 
     def _check_committed(self) -> None:
-        """The file with the end of committed WAL must be here: without it zeros would pass for WAL that this member has."""
+        """Check that the file with the end of committed WAL is here.
+
+        Without it, zeros would pass for WAL that this member has.
+        """
         state, size = self.control.acceptor, self.segment_size
         written = any(entry.term for entry in state.term_history) and state.commit_lsn > state.local_start_lsn
         if not written or state.commit_lsn % size == 0 or self.control.offloaded_flush_lsn is not None:

@@ -65,7 +65,7 @@ class WalStoreError(NeonError):
 
 
 class WalStore:
-    """See the module's text. All positions are 0 while the log is empty."""
+    """The log of one timeline on this node's disk. All positions are 0 while the log is empty."""
 
     def __init__(
         self,
@@ -199,7 +199,7 @@ class WalStore:
     # -- appending
 
     def write(self, begin_lsn: Lsn, data: memoryview | bytes) -> Lsn:
-        """Append bytes; the new write_lsn. Raises WalStoreError, or ProtocolViolation when they are not valid WAL."""
+        """Append bytes, and return the new write_lsn. Raises WalStoreError, or ProtocolViolation if they are not valid WAL."""
         self._stop_plain_writes()
         if self._must_truncate or self._scanner is None:
             raise WalStoreError("the log accepts no WAL before an election has settled where it ends")
@@ -218,7 +218,7 @@ class WalStore:
         return self._write_lsn
 
     def _refuse(self, begin_lsn: Lsn, error: BaseException) -> NoReturn:
-        """The scanner failed; where it stands is not known then."""
+        """Refuse further writes until a truncation, and raise, because the scanner has failed and its position is unknown."""
         self._stop_plain_writes()
         self._must_truncate = True
         if not isinstance(error, WalDecodeError):
@@ -241,7 +241,7 @@ class WalStore:
         return PlainWrites(scanner.handle, descriptor, Lsn(self._segment * self._segment_size), self._plain_end)
 
     def appended(self, write_lsn: Lsn, flush_lsn: Lsn, sizes: Sequence[int], seconds: Sequence[float]) -> None:
-        """C code has written durably up to ``write_lsn``; bytes and seconds of each write."""
+        """Record that C code has written durably up to ``write_lsn``. ``sizes`` and ``seconds`` describe each write."""
         count = write_lsn - self._write_lsn
         self._write_lsn = write_lsn
         self._write_record_lsn = self._flush_lsn = flush_lsn
@@ -253,14 +253,14 @@ class WalStore:
         metrics.FLUSH_WAL_SECONDS.observe_all(seconds)
 
     def append_failed(self, error: BaseException | None) -> NoReturn:
-        """C code could not write, or (None) was given bytes that are not WAL. Raises what write() and flush() raise then."""
+        """Raise what write() and flush() would after C code failed to write, or (None) was given bytes that are not WAL."""
         if error is not None:
             self._give_up("writing the log", error)
         assert self._scanner is not None
         self._refuse(self._write_lsn, WalDecodeError(self._scanner.error, STOP_INVALID))
 
     def flush(self) -> Lsn:
-        """Make everything written durable; the new flush_lsn. Raises WalStoreError."""
+        """Make everything written durable, and return the new flush_lsn. Raises WalStoreError."""
         self._stop_plain_writes()
         if self._pending:
             self._write_pending(sync=self._sync)
@@ -401,9 +401,9 @@ class WalStore:
             self._give_up(what, error)
 
     def _give_up(self, what: str, error: BaseException) -> NoReturn:
-        """A failed operation leaves the log as it was at flush_lsn, closed for writing.
+        """Reset the log to flush_lsn after a failed operation, close it for writing, and raise.
 
-        Also after what nobody foresaw: the bytes are not there, and no flush may say they are.
+        This also applies to unexpected errors: the bytes are not there, and no flush may say that they are.
         """
         self._stop_plain_writes()
         self._must_truncate = self._distrusts_cache = True
@@ -453,7 +453,7 @@ class WalStore:
     # -- housekeeping
 
     def remove_below(self, segment: int) -> int:
-        """Delete complete segments below this number; how many. Raises WalStoreError."""
+        """Delete the complete segments below this number, and return how many there were. Raises WalStoreError."""
         try:
             removed = self.segments.remove_below(segment)
         except OSError as error:
@@ -461,7 +461,10 @@ class WalStore:
         return len(removed)
 
     def shrink(self, first_lsn: Lsn) -> None:
-        """``release``, and free the blocks that hold no WAL: there is none below ``first_lsn``. Raises OSError."""
+        """Do ``release``, and free the disk blocks that hold no WAL, given that there is none below ``first_lsn``.
+
+        Raises OSError.
+        """
         self.release()
         self._has_holes = True
         segment, end = divmod(self._flush_lsn, self._segment_size)

@@ -45,7 +45,7 @@ class EvictionView:
 
 
 def look(timeline: Timeline, now: float) -> EvictionView:
-    """The timeline as it is now."""
+    """Return the timeline's current inputs to the eviction decision."""
     acceptor = timeline.acceptor
     state = acceptor.state
     wanted = describe(timeline)
@@ -87,7 +87,10 @@ def surplus(timelines: Collection[Timeline], kept: int, now: float) -> set[Timel
 
 
 async def evict(timeline: Timeline, *, min_resident_s: float, delete_file: bool, clock: Callable[[], float]) -> bool:
-    """Compare, save, let go of the file. False when the timeline came into use meanwhile. Raises NeonError, OSError."""
+    """Compare the last segment with the bucket's copy, save the eviction, and release the file.
+
+    Return False if the timeline came into use meanwhile. Raises NeonError, OSError.
+    """
     wanted, size, remote = describe(timeline), timeline.segment_size, timeline.remote
     assert wanted is not None and remote is not None
     metrics.EVICTION_EVENTS_STARTED.labels("evict").inc()

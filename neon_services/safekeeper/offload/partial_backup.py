@@ -114,7 +114,7 @@ def continued(segments: Segments, wanted: PartialSegment, segment_size: int, tim
 
 
 def is_uploaded(segments: Segments, wanted: PartialSegment) -> bool:
-    """Whether the bucket has exactly this."""
+    """Return whether exactly this partial segment is recorded as uploaded."""
     return replace(wanted, status=UPLOADED) in segments
 
 
@@ -231,7 +231,7 @@ def still_true(timeline: Timeline, part: PartialSegment) -> bool:
 
 
 async def collect_garbage(timeline: Timeline) -> list[str]:
-    """Delete the objects whose entries are Deleting; their names. Uploads go on meanwhile. Raises NeonError."""
+    """Delete the objects whose entries are Deleting, and return their names. Uploads go on meanwhile. Raises NeonError."""
     async with timeline.partial_deletion_lock:
         names = [] if timeline.cancelled else garbage(timeline.control.partial_backup)
         if names:
@@ -245,7 +245,10 @@ async def collect_garbage(timeline: Timeline) -> list[str]:
 
 
 async def reset_partial_backup(timeline: Timeline) -> list[str]:
-    """Delete all objects that the control file lists; their names. The timeline must be resident. Raises NeonError."""
+    """Delete all objects that the control file lists, and return their names.
+
+    The timeline must be resident. Raises NeonError.
+    """
     async with timeline.partial_backup_lock:
         timeline.save_partial_backup(condemn(timeline.control.partial_backup, uploaded_too=True))
         names = garbage(timeline.control.partial_backup)

@@ -128,7 +128,10 @@ def _missing_pieces(timeline: Timeline, names: Collection[str]) -> list[str]:
 
 
 async def _repair(timeline: Timeline, suspected: Collection[int]) -> list[str]:
-    """The names of the objects of which this safekeeper has no copy. Another member's repair shows in the next pass."""
+    """Upload missing objects again, and return the names of those that this safekeeper has no copy of.
+
+    Another member's repair shows in the next pass.
+    """
     assert timeline.remote is not None
     async with timeline.partial_backup_lock:
         names = whole_names(await timeline.remote.storage.list_objects(timeline.remote.key("")), timeline.segment_size)

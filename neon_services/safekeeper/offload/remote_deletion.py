@@ -52,7 +52,10 @@ class RemoteDeletion:
             self._begin(ttid, None)
 
     def schedule(self, ttid: TenantTimelineId, timeline: Timeline | None) -> None:
-        """The timeline was just deleted here; ``timeline`` is what was closed. Raises OSError."""
+        """Durably schedule the deletion of a just deleted timeline's objects.
+
+        ``timeline`` is the closed timeline. Raises OSError.
+        """
         self._directory.mkdir(exist_ok=True)
         replace_durably(self._marker(ttid), b"", sync=self._sync)
         if self._sync:

@@ -22,7 +22,10 @@ log = logging.getLogger(__name__)
 
 
 def unneeded_below(timeline: Timeline) -> int:
-    """Segments with lower numbers are needed by nobody. Only saved positions count: those in memory may be lost."""
+    """Return the segment number below which no offloaded WAL is needed.
+
+    Only saved positions count, because those in memory may be lost.
+    """
     state = timeline.acceptor.state
     needed = min(timeline.wal_needed_lsn, state.remote_consistent_lsn, state.peer_horizon_lsn, state.backup_lsn)
     return needed // timeline.segment_size

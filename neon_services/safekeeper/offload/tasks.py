@@ -56,7 +56,7 @@ class _Work:
 
 
 class Offload:
-    """Begins and ends the work."""
+    """Starts and stops the offloading tasks of all timelines."""
 
     def __init__(self, config: OffloadConfig, node_id: int, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._config = config
@@ -96,7 +96,7 @@ class Offload:
             self._tend_eviction(timeline, work, work.min_resident_s, delete_file=self._config.delete_offloaded_wal)
 
     def choose_surplus(self, timelines: Collection[Timeline]) -> set[Timeline]:
-        """Decide which timelines have to leave the disk; those of them that did not have to before."""
+        """Decide which timelines have to leave the disk, and return those that are newly chosen."""
         before = self._surplus
         if self.backs_up:
             self._surplus = surplus(timelines, self._config.resident_timelines, self._clock())
@@ -213,7 +213,7 @@ class Offload:
     # -- removal
 
     def remove_below(self, timeline: Timeline, segment: int) -> None:
-        """The segments with lower numbers are needed by nobody here."""
+        """Start to remove the local segments with lower numbers, which are no longer needed."""
         if timeline.remote is not None and not timeline.removal_held:
             work = self._work.get(timeline)
             if work is not None:

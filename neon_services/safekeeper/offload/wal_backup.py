@@ -94,7 +94,7 @@ class UploadWindow:
         return started
 
     def finished(self, segment: int, backup_lsn: Lsn) -> Lsn:
-        """A segment is in the bucket; the new backup_lsn."""
+        """Record that a segment is in the bucket, and return the new backup_lsn."""
         self._under_way.discard(segment)
         self._done.add(segment)
         first = reached = backup_lsn // self.segment_size

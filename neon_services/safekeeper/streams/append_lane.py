@@ -120,7 +120,7 @@ class AppendLane(Lane):
         return True
 
     def notify_delay_changed(self) -> None:
-        """Readers want to hear of appends sooner or later than before."""
+        """Adopt a new maximum delay for notifying readers of appends."""
         c, base = self.c, self.base
         c.notify_ns = int(self._notify_s() * 1e9)
         if base.due_ns:

@@ -28,7 +28,7 @@ class Traffic(Collector):
         self._open: dict[FrameConnection, _Origin] = {}
 
     def begin(self, connection: FrameConnection, client_az: str | None, app_name: str | None) -> None:
-        """The client has said who it is."""
+        """Start to count a connection under its client's availability zone and application name."""
         origin = ((client_az or UNKNOWN)[:MAX_NAME], (app_name or UNKNOWN)[:MAX_NAME])
         if origin not in self._ended:
             if len(self._ended) >= MAX_LABELS:
@@ -37,7 +37,7 @@ class Traffic(Collector):
         self._open[connection] = origin
 
     def end(self, connection: FrameConnection) -> None:
-        """The connection is gone, whether it has begun or not."""
+        """Add a closed connection's bytes to the totals, whether or not ``begin`` was called for it."""
         total = self._ended.setdefault(self._open.pop(connection, (UNKNOWN, UNKNOWN)), [0, 0])
         total[0] += connection.received_bytes
         total[1] += connection.sent_bytes

@@ -189,7 +189,10 @@ class WalServiceHandler:
         self._connection.send_rows(columns, [[system_id, "1", format_lsn(lsn), None]])
 
     def _readable_end(self, timeline: Timeline) -> Lsn:
-        """Recovery of proposers and safekeepers reads uncommitted WAL; nobody else does."""
+        """Return the LSN up to which this client may read.
+
+        Only the recovery of proposers and safekeepers reads uncommitted WAL.
+        """
         name = self._appname or ""
         if name == "wal_proposer_recovery" or name.startswith("safekeeper"):
             return timeline.acceptor.flush_lsn

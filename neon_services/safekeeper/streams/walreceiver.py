@@ -140,7 +140,7 @@ class WalReceiver:
         self._connection.send_copy_data(self._pack(reply))
 
     def _on_taken(self, count: int) -> None:
-        """The lane's C code took appends."""
+        """Count the appends that the lane's C code took."""
         self._handled += count
 
     def _notify_readers(self) -> None:
@@ -150,7 +150,7 @@ class WalReceiver:
             self._timeline.changed()
 
     def _grant(self, idle: bool) -> None:
-        """The next message may be the lane's if no part of it has been received yet."""
+        """Let the lane take the next message if no part of it has been received yet, and revoke the lane otherwise."""
         timeline, lane = self._timeline, self._lane
         if timeline is None or lane is None:
             return
@@ -222,7 +222,7 @@ class WalReceiver:
             self._fail(error)
 
     def close(self) -> None:
-        """The connection is gone, or has ended its COPY: keep what it wrote. May be called again."""
+        """Keep what the proposer wrote, after its connection or its COPY has ended. Idempotent."""
         if self._lane is not None:
             self._lane.detach()
             self._lane = self._connection.on_idle = None
