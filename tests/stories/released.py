@@ -48,7 +48,7 @@ def from_0_1_0() -> None:
         branch.write_text(_compute_uri(cluster, "one"))
         with cluster.clients() as log:
             running = cluster.processes()
-            _expect_refusal(cluster, "still runs release 0.1.0", "deploy release 0.7.0")
+            _expect_refusal(cluster, "still runs release 0.1.0", "Deploy release 0.7.0")
             if cluster.processes() != running:
                 raise Failed("the refused run has restarted a service")
             cluster.clone = released_tree(RELEASES["0.7.0"])
