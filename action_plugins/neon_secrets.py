@@ -56,7 +56,7 @@ class Store:
         self._check(path)
 
     def have_authority(self, directory: Path, zone: str, chains: list[str], *, recovering: bool) -> None:
-        """``chains``: the certificates that hosts have now."""
+        """Ensure that the directory has the private CA. ``chains`` are the certificates that hosts have now."""
         issuers = (load_pem_x509_certificates(chain.encode())[-1] for chain in chains if "BEGIN" in chain)
         in_use = [issuer for issuer in issuers if issuer.subject.rfc4514_string() == "CN=authority private"]
 

@@ -65,7 +65,7 @@ class Images:
         self._store = store
 
     def image(self, suite: str, *, install: list[str], mirror: list[str], unpack: Sequence[str] = ()) -> Image:
-        """An image with the packages ``install`` installed and ``mirror`` installable; makes what is not there yet.
+        """Return an image with the packages ``install`` installed and ``mirror`` installable, building what is missing.
 
         Packages ``unpack`` are there as files only, without their dependencies: C headers without the compiler suite.
         """
@@ -75,7 +75,7 @@ class Images:
         return Image(suite, lowers, self._mirror(lowers, lists, mirror) if mirror and lists is not None else None)
 
     def base(self, suite: str) -> Path:
-        """A minimal Debian of the suite with BASE_PACKAGES."""
+        """Return a minimal Debian of the suite with BASE_PACKAGES."""
         if suite not in SUITES:
             raise UserError(f"there is no image for suite {suite!r}: choose one of {', '.join(SUITES)}")
         target = self._store / f"{suite}-{digest(RECIPE, suite, *BASE_PACKAGES)}"
@@ -90,7 +90,7 @@ class Images:
         return target
 
     def lists(self, base: Path) -> Path:
-        """The distribution's package lists of the day, for the suite of ``base``."""
+        """Return the distribution's package lists of the day, for the suite of ``base``."""
         target = Path(f"{base}.lists")
         with locked(Path(f"{target}.lock")):
             age = time.time() - target.stat().st_mtime if target.exists() else float("inf")
@@ -114,7 +114,10 @@ class Images:
         return target
 
     def layer_above(self, lowers: list[Path], packages: list[str]) -> Path:
-        """A layer with more packages. The image's unpacked packages lack their dependencies, so apt must not see them."""
+        """Return a layer with more packages.
+
+        The image's unpacked packages lack their dependencies, so apt must not see them.
+        """
         hide = r"sed -i '/^Package: postgresql-server-dev-/,/^$/d' /var/lib/dpkg/status"
         return self._install(lowers, self.lists(lowers[-1]), packages, before=f"{hide}; ")
 
@@ -125,7 +128,7 @@ class Images:
     def _install(
         self, lowers: list[Path], lists: Path, packages: list[str], *names: str, before: str = "", after: str = ""
     ) -> Path:
-        """``names`` tell layers with the same packages apart."""
+        """Return a layer with these packages installed. ``names`` tell layers with the same packages apart."""
         target = self._store / f"layer-{digest(lowers[0].name, _lists_digest(lists), *sorted(packages), *names)}"
         with built_once(target) as scratch:
             if scratch:
@@ -147,7 +150,10 @@ class Images:
         return target
 
     def upgrade_mirror(self, old: str, new: str, *, installed: list[str], mirror: list[str]) -> Path:
-        """A repository of suite ``new`` that upgrades a host of suite ``old`` with ``installed``, and offers ``mirror``."""
+        """Return a repository of suite ``new`` that upgrades a host of suite ``old`` with ``installed``.
+
+        It also offers ``mirror``.
+        """
         lowers = self.image(old, install=installed, mirror=[]).lowers
         packages, headers = _with_build_packages(mirror)
         target = self._store / f"mirror-{digest(lowers[0].name, new, *packages, *headers)}"
@@ -166,13 +172,16 @@ _FETCH = "--download-only -o Dir::Cache::archives=/mnt"
 
 
 def _with_build_packages(packages: list[str]) -> tuple[list[str], list[str]]:
-    """A server comes with a compiler, and its headers to unpack: hosts compile our libraries if the control node cannot."""
+    """Return the packages with a compiler for any server among them, and the servers' headers to unpack.
+
+    Hosts compile our libraries if the control node cannot.
+    """
     headers = [name.replace("-", "-server-dev-") for name in packages if re.fullmatch(r"postgresql-\d+", name)]
     return sorted({*packages, *(COMPILER if headers else ())}), headers
 
 
 def _fetch(packages: list[str], headers: list[str]) -> str:
-    """The script that downloads both to /mnt, the headers without their dependencies."""
+    """Return the script that downloads the packages, and the headers without their dependencies, to /mnt."""
     script = f"{_INSTALL} {_FETCH} {' '.join(packages)}"
     return f"{script}; cd /mnt; apt-get -q download {' '.join(headers)}" if headers else script
 
@@ -193,7 +202,10 @@ def _index_entry(deb: Path) -> str:
 
 
 def _lists_digest(lists: Path) -> str:
-    """A hash that changes with the distribution's packages: its release files list the checksum of every package list."""
+    """Return a hash that changes with the distribution's packages.
+
+    Its release files list the checksum of every package list.
+    """
     return digest(*(file.read_text(errors="replace") for file in sorted(lists.glob("*Release"))))
 
 
@@ -221,7 +233,9 @@ def in_chroot(lowers: list[Path], upper: Path, script: str, binds: dict[Path, st
 
 @contextmanager
 def chroot_command(lowers: list[Path], upper: Path, script: str, binds: dict[Path, str]) -> Iterator[list[str]]:
-    """The command that runs a script in a chroot over the image, on the machine's own network. Its writes land in ``upper``.
+    """Yield the command that runs a script in a chroot over the image, on the machine's own network.
+
+    Its writes land in ``upper``.
 
     All mounts live in a private mount namespace: nothing to clean up, however this ends.
     """

@@ -28,7 +28,7 @@ def sh(*argv: object, check: bool = True, stdin: str | None = None) -> subproces
 
 
 def digest(*parts: str) -> str:
-    """Sixteen hex digits that name this content."""
+    """Return sixteen hex digits that identify this content."""
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]
 
 

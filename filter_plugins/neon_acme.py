@@ -17,7 +17,7 @@ _NAMES = ("provider", "email", "environment", "server", "extra_args")
 
 
 def derived_key(secret: str, *context: object) -> str:
-    """A private key in PEM. Every operator and every recovery derives the same one, so nobody has to store it."""
+    """Derive a private key in PEM. Every operator and every recovery derives the same key, so it need not be stored."""
     digest = hmac.digest(secret.encode(), json.dumps(["endpoint certificate", *map(str, context)]).encode(), "sha256")
     # 255 bits are always below the order of the curve.
     key = ec.derive_private_key((int.from_bytes(digest) >> 1) + 1, ec.SECP256R1())

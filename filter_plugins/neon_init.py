@@ -62,7 +62,10 @@ def _faults(answers: Mapping[str, Any]) -> Iterator[str]:
 
 
 def new_vault(access_key: str, secret_key: str, acme_environment: Mapping[str, str] | None = None) -> str:
-    """The text of an encrypted file of variables. The keys are marked so that Ansible does not take them for templates."""
+    """Return the text of an encrypted file of variables.
+
+    The keys are marked so that Ansible does not take them for templates.
+    """
     age_secret_key, age_recipient = neon_age.new_key()
     text = (
         f"remote_storage_access_key: !unsafe {json.dumps(access_key.strip())}\n"

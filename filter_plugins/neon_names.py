@@ -52,7 +52,10 @@ def variables() -> frozenset[str]:
 
 
 def _spellings(name: str) -> set[str]:
-    """Two names share one of these when they differ in case, separators, plurals, and at most one slip of a finger."""
+    """Return a name's variants.
+
+    Two names share one if they differ only in case, separators, plurals, and at most one typo.
+    """
     words = (re.sub("s$", "", re.sub("ies$", "y", word)) for word in re.split("[-_]", name.lower()))
     stem = "".join(words)
     return {stem, *(stem[:i] + stem[i + 1 :] for i in range(len(stem)))}
@@ -69,7 +72,7 @@ def _near_misses(names: Iterable[str], known: Iterable[str]) -> Iterator[tuple[s
 
 
 def _project_keys(projects: Any) -> Iterator[str]:
-    """The keys of projects, their branches and their endpoints."""
+    """Yield the keys of projects, their branches and their endpoints."""
     for entry in projects if isinstance(projects, list) else [projects]:
         if isinstance(entry, Mapping):
             yield from map(str, entry)

@@ -25,13 +25,13 @@ Answers = Mapping[str, Mapping[str, Any]]  #: of the module neon_preflight, by h
 
 
 def major_of(build: str) -> str:
-    """The major of a package version such as 17.6-1.pgdg13+1; empty for other text."""
+    """Return the major of a package version such as 17.6-1.pgdg13+1, which is empty for other text."""
     found = re.match(r"(?:\d+:)?(\d+)", str(build))
     return found[1] if found else ""
 
 
 def on_all_pageservers(groups: Groups, hostvars: HostVars) -> list[int]:
-    """The majors that this run has found on the machine of every pageserver."""
+    """Return the majors that this run has found on the machine of every pageserver."""
     common = {*map(int, SUPPORTED)}
     for host in groups["pageservers"]:
         instances = machine_of(groups, hostvars, host)["instances"]
@@ -57,7 +57,10 @@ def extension_packages(names: list[str], majors: list[str]) -> list[str]:
 
 
 def _extension_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
-    """An endpoint does not start on a host that lacks a library which the control plane has it preload."""
+    """Yield the problems of the hosts' ``neon_extensions``.
+
+    An endpoint does not start on a host that lacks a library which the control plane makes it preload.
+    """
     hosts = (*groups.get("control_plane", []), *groups.get("computes", []), *groups.get("pageservers", []))
     lists = {host: listed(hostvars[host].get("neon_extensions") or []) for host in hosts}
     for host, names in lists.items():

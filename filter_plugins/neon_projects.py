@@ -162,7 +162,10 @@ def value_problems(projects: Any) -> Iterator[str]:
 
 
 def parent_problems(projects: Any, listing: list[Entry]) -> list[str]:
-    """``listing``: the projects that the control plane has. Branches that the inventory does not list may be parents."""
+    """Return the problems with branches' parents.
+
+    ``listing`` has the control plane's projects, whose branches may be parents even if the inventory does not list them.
+    """
     found: list[str] = []
     listed: dict[str, set[str]] = {}  # a project may have several entries
     for project in present(projects):
@@ -188,7 +191,10 @@ def parent_problems(projects: Any, listing: list[Entry]) -> list[str]:
 
 
 def problems(projects: Any, listing: list[Entry] | None) -> list[str]:
-    """``listing`` is None when the bucket may have projects and no control plane has answered: then any parent may exist."""
+    """Return the problems of the inventory's projects.
+
+    ``listing`` is None if the bucket may have projects and no control plane has answered. Any parent may then exist.
+    """
     return [*value_problems(projects), *(() if listing is None else parent_problems(projects, listing))]
 
 

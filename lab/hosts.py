@@ -91,7 +91,7 @@ class Host:
 
     @property
     def init(self) -> int | None:
-        """The pid, on this machine, of the host's PID 1; None when it is off."""
+        """Return the pid, on this machine, of the host's PID 1, or None when it is off."""
         return child_of(child_of(self.supervisor, "systemd-nspawn"), "systemd")
 
     @property
@@ -248,7 +248,7 @@ class Host:
         set_delay(self._network, self.address, self.run / "cable.pid", milliseconds)
 
     def command(self, *argv: str) -> list[str]:
-        """The command that runs ``argv`` in the host, as root and without ssh."""
+        """Return the command that runs ``argv`` in the host, as root and without ssh."""
         init = self.init
         if not init:
             raise UserError(f"{self.name} is off: turn it on first (lab on {self.name})")
@@ -258,7 +258,7 @@ class Host:
         return self.init is not None
 
     def status(self) -> str:
-        """``off``, ``on`` or ``cut``."""
+        """Return ``off``, ``on`` or ``cut``."""
         if not self.is_on():
             return "off"
         return "on" if self._network.is_up(self.address) else "cut"

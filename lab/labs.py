@@ -25,7 +25,7 @@ _AT_ONCE = 8
 
 
 class Lab:
-    """A lab by its name."""
+    """A named lab with its hosts."""
 
     def __init__(self, name: str, state: Path) -> None:
         self.name = checked_name("lab", name)
@@ -70,7 +70,7 @@ class Lab:
         return sorted((self._host(name) for name in names), key=lambda host: host.number)
 
     def chosen(self, names: Iterable[str]) -> list[Host]:
-        """The named hosts. Raises UserError for a name that the lab does not know."""
+        """Return the named hosts. Raises UserError for a name that the lab does not know."""
         known = {host.name: host for host in self.hosts()}
         missing = [name for name in names if name not in known]
         if missing:

@@ -16,7 +16,7 @@ _FIRST_HOST, _LAST_HOST = 11, 249
 
 
 def checked_name(kind: str, name: str) -> str:
-    """The name itself. Raises UserError when it cannot be the name of a lab or a host."""
+    """Return the name, or raise UserError if it cannot be the name of a lab or a host."""
     if not _NAME.fullmatch(name) or len(name) > 32:
         raise UserError(
             f"{kind} name {name!r} is not valid: use at most 32 lower-case letters, digits and dashes, a letter first"
@@ -25,7 +25,7 @@ def checked_name(kind: str, name: str) -> str:
 
 
 def free_subnet(taken: Iterable[str]) -> str:
-    """The first three numbers of a /24 that no other lab has."""
+    """Return the first three numbers of a /24 that no other lab has."""
     used = set(taken)
     for third in range(256):
         subnet = f"{_PREFIX}.{third}"
@@ -35,7 +35,7 @@ def free_subnet(taken: Iterable[str]) -> str:
 
 
 def free_numbers(taken: Iterable[int]) -> Iterator[int]:
-    """The numbers that new hosts get, in order. Raises UserError when there is none left."""
+    """Yield the numbers that new hosts get, in order. Raises UserError when there is none left."""
     used = set(taken)
     yield from (number for number in range(_FIRST_HOST, _LAST_HOST + 1) if number not in used)
     raise UserError(f"a lab holds at most {_LAST_HOST - _FIRST_HOST + 1} hosts: destroy some first")
@@ -58,15 +58,15 @@ class Address:
 
     @property
     def port(self) -> str:
-        """The host's port on the lab's bridge; an interface name has at most 15 characters."""
+        """Return the host's port on the lab's bridge; an interface name has at most 15 characters."""
         return f"port{self.number}"
 
 
 def hosts_file(addresses: Iterable[tuple[str, str]]) -> str:
-    """/etc/hosts of every host of a lab, from pairs of name and address."""
+    """Return the /etc/hosts of every host of a lab, from pairs of name and address."""
     return "127.0.0.1 localhost\n::1 localhost\n" + "".join(f"{ip} {name}\n" for name, ip in addresses)
 
 
 def split_list(text: str | None) -> list[str]:
-    """The words of an option such as ``a,b c``."""
+    """Return the words of an option such as ``a,b c``."""
     return (text or "").replace(",", " ").split()

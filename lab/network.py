@@ -59,7 +59,7 @@ class LabNetwork:
             sh("ip", "netns", "del", self.namespace)
 
     def plug_in(self, host: str, address: Address) -> None:
-        """A fresh namespace and cable for a host: what a power cut forgets is forgotten."""
+        """Give a host a fresh network namespace and cable, so that no network state survives a power cut."""
         inside = self.host_namespace(host)
         sh("ip", "netns", "add", inside)
         _batch(
@@ -106,7 +106,7 @@ class LabNetwork:
             sh("ip", "netns", "exec", self.namespace, "nft", "delete", "table", "bridge", _DROPS)
 
     def connect(self, address: str, port: int, timeout_s: float = 10) -> socket.socket:
-        """A connection to a host of the lab, made on the lab's network; enters the namespace for good."""
+        """Connect to a host on the lab's network. The process enters the lab's namespace permanently."""
         enter(self.namespace)
         try:
             connected = socket.create_connection((address, port), timeout=timeout_s)
@@ -117,7 +117,7 @@ class LabNetwork:
 
 
 def leftovers(lab: str) -> list[str]:
-    """Namespaces of the lab that are still there."""
+    """Return namespaces of the lab that are still there."""
     found: list[str] = []
     with suppress(FileNotFoundError):
         names = sorted(path.name for path in Path("/run/netns").iterdir())

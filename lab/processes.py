@@ -33,7 +33,7 @@ def write_pid_file(path: Path, pid: int) -> None:
 
 
 def read_pid_file(path: Path) -> int | None:
-    """The pid in the file, or None when that very process is no longer there."""
+    """Return the pid in the file, or None when that very process is no longer there."""
     try:
         pid, started, boot = path.read_text().split()
     except (FileNotFoundError, ValueError):
@@ -46,7 +46,10 @@ def _boot_id() -> str:
 
 
 def child_of(pid: int | None, name: str) -> int | None:
-    """The child of a process that runs the named program. Hosts reboot, so pids inside them are looked up, never kept."""
+    """Return the child of a process that runs the named program.
+
+    Hosts reboot, so pids inside them are looked up, never kept.
+    """
     if pid is None:
         return None
     with suppress(OSError):
@@ -73,14 +76,17 @@ def kill(pid: int | None, number: int = signal.SIGKILL) -> None:
 
 
 def _hierarchies() -> list[Path]:
-    """The roots of the machine's cgroup trees: one on a unified machine, one per controller on a legacy or hybrid one."""
+    """Return the roots of the machine's cgroup trees.
+
+    A unified machine has one, and a legacy or hybrid one has one per controller.
+    """
     if (CGROUPS / "cgroup.controllers").exists():
         return [CGROUPS]
     return [path for path in sorted(CGROUPS.glob("*/")) if not path.is_symlink() and (path / "cgroup.procs").exists()]
 
 
 def _cgroups(name: str) -> Iterator[Path]:
-    """The named cgroup and all below it, in every hierarchy, children first."""
+    """Yield the named cgroup and all below it, in every hierarchy, children first."""
     for root in _hierarchies():
         for where, _, _ in os.walk(root / CGROUP_TOP / name, topdown=False):
             yield Path(where)
@@ -132,7 +138,7 @@ def remove_cgroup(name: str, seconds: float = 5) -> None:
 
 
 def memory_in_use(name: str) -> int | None:
-    """Bytes that the kernel accounts to the cgroup (page cache included), or None when it does not say."""
+    """Return bytes that the kernel accounts to the cgroup (page cache included), or None when it does not say."""
     for file in (
         CGROUPS / "memory" / CGROUP_TOP / name / "memory.usage_in_bytes",
         CGROUPS / CGROUP_TOP / name / "memory.current",

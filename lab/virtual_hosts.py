@@ -107,7 +107,7 @@ class VirtualHost(Host):
         return ["nsenter", f"--net=/run/netns/{self._network.namespace}", *argv]
 
     def command(self, *argv: str) -> list[str]:
-        """The command that runs ``argv`` in the host, as root."""
+        """Return the command that runs ``argv`` in the host, as root."""
         if not self.is_on():
             raise UserError(f"{self.name} is off: turn it on first (lab on {self.name})")
         lab = self.home.parents[1]

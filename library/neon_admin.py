@@ -82,7 +82,7 @@ def _ends_soon(job: Path) -> bool:
 
 
 def report(job: Path, shown: int) -> dict[str, Any]:
-    """New progress lines, and at the end the result or the failure."""
+    """Return new progress lines, and at the end the result or the failure."""
     ended = _ends_soon(job)
     lines = (job / "stderr").read_text(errors="replace").split("\n")[:-1]
     if not ended:

@@ -84,7 +84,7 @@ class AdoptionError(Exception):
 
 
 def is_due(tenant: Mapping[str, Any], known: Mapping[str, Any] | None, *, fixed: bool) -> bool:
-    """Whether the control plane lacks the tenant, a timeline of it, or knows otherwise whether it may move."""
+    """Return whether the control plane lacks the tenant or one of its timelines, or has another value of ``fixed``."""
     timelines = {timeline["id"] for timeline in tenant.get("timelines", ())}
     return known is None or known["fixed"] != fixed or not timelines <= set(known["timelines"])
 
@@ -123,7 +123,7 @@ class Cluster:
         }
 
     def wish(self, tenant: Mapping[str, Any], *, fixed: bool) -> dict[str, Any]:
-        """The body that adopts a tenant as it is now."""
+        """Return the body that adopts a tenant as it is now."""
         timelines, path = tenant.get("timelines", []), f"/v1/tenant/{tenant['id']}"
         majors = {int(timeline["pg_version"]) for timeline in timelines if timeline.get("pg_version")}
         if len(majors) != 1:

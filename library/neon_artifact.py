@@ -100,9 +100,9 @@ def locked_requirements(project: Path, target: Target) -> str:
 
 
 def plan(project: Path, item: dict) -> tuple[str, object]:
-    """The artifact's name, which holds the hash of its content's sources, and the function that builds its tree.
+    """Return the artifact's name, which holds the hash of its sources, and the function that builds its tree.
 
-    None in place of the function for libraries that this machine cannot compile.
+    The function is None for libraries that this machine cannot compile.
     """
     target = Target(item["suite"], item["machine"], item["python_version"])
     platform = f"{target.machine}-py{target.python_version}"

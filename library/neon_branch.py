@@ -112,7 +112,7 @@ _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 
 def point(as_of: str | None, now: datetime) -> dict[str, str]:
-    """The fields of the request that say where a new branch begins."""
+    """Return the fields of the request that say where a new branch begins."""
     if as_of is None:
         return {}
     if re.fullmatch(r"[0-9A-Fa-f]{1,8}/[0-9A-Fa-f]{1,8}", as_of):
@@ -125,7 +125,7 @@ def point(as_of: str | None, now: datetime) -> dict[str, str]:
 def plan(
     branches: list[dict[str, Any]], params: dict[str, Any], now: datetime
 ) -> tuple[str, dict[str, Any] | None, dict[str, Any]] | None:
-    """Method, the branch that is there, and the body of the request that is due; or None. Raises NotFound."""
+    """Return the method, the existing branch and the body of the request that is due, or None. Raises NotFound."""
     current = one(branches, params["name"], "branch")
     if params["state"] == "absent":
         return None if current is None else ("DELETE", current, {})
@@ -143,7 +143,7 @@ def plan(
 
 
 def plan_upgrade(branches: list[dict[str, Any]], params: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]] | None:
-    """The source branch and the body of the major upgrade that is due, or None. Raises ApiError."""
+    """Return the source branch and the body of the major upgrade that is due, or None. Raises ApiError."""
     major = params["pg_version"]
     if major is None or params["state"] == "absent":
         return None
@@ -161,7 +161,7 @@ def plan_upgrade(branches: list[dict[str, Any]], params: dict[str, Any]) -> tupl
 
 
 def is_copy(params: dict[str, Any]) -> bool:
-    """Whether the branch is to be schema-only or masked."""
+    """Return whether the branch is to be schema-only or masked."""
     return params["state"] == "present" and (params["schema_only"] or params["masking_rules"] is not None)
 
 

@@ -77,7 +77,7 @@ ARGUMENTS = {
 
 
 def will_do(certificate: bytes, public_key: object, names: Iterable[str], authority: bytes) -> bool:
-    """Whether a new signature would give no better certificate."""
+    """Return whether a new signature would give no better certificate."""
     try:
         found, issuer = x509.load_pem_x509_certificate(certificate), x509.load_pem_x509_certificate(authority)
         found.verify_directly_issued_by(issuer)

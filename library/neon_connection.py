@@ -73,7 +73,7 @@ ARGUMENTS = {name: ACCESS[name] for name in ("api_url", "api_key_file")} | {"pro
 
 
 def parts(uri: str) -> dict[str, str | int]:
-    """The parts of a connection string."""
+    """Return the parts of a connection string."""
     split = urlsplit(uri)
     return {
         "host": split.hostname or "",

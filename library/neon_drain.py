@@ -62,7 +62,7 @@ _LOOK_EVERY_S = 1.0
 
 
 def has_others(nodes: list[dict[str, Any]], pageserver: int) -> bool:
-    """Whether a pageserver of another host takes tenants."""
+    """Return whether a pageserver of another host takes tenants."""
     here = {node_address(node)[0] for node in nodes if node["id"] == pageserver}
     others = (node for node in nodes if node_address(node)[0] not in here and node.get("scheduling", "active") == "active")
     return any(listens(node_address(node)) for node in others)
@@ -74,7 +74,7 @@ def is_active(nodes: list[dict[str, Any]], pageserver: int) -> bool:
 
 
 def is_used(projects: list[dict[str, Any]], pageserver: int) -> bool:
-    """Whether clients may still read from it. Tenants whose computes are in the inventory stay."""
+    """Return whether clients may still read from it. Tenants whose computes are in the inventory stay."""
     return any(pageserver in (p["pageserver"], *p["former_pageservers"]) for p in projects if not p["fixed"])
 
 

@@ -123,7 +123,7 @@ def _identity(params: dict[str, Any]) -> dict[str, str]:
 
 
 def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, dict[str, Any]] | None:
-    """Method and body of the request that is due, or None."""
+    """Return the method and body of the request that is due, or None."""
     if params["state"] == "absent":
         return None if current is None else ("DELETE", {})
     units, settings = params["compute_units"], params["pg_settings"]
@@ -149,7 +149,7 @@ def _text(value: Any) -> str:
 
 
 def _ensure(api: PublicApi, path: str, branch_id: str, endpoints: list[dict[str, Any]], wish: dict[str, Any]) -> dict[str, Any]:
-    """The module's result for one endpoint."""
+    """Bring one endpoint to its desired state, and return the module's result for it."""
     current = next((endpoint for endpoint in endpoints if not differences(endpoint, _identity(wish))), None)
     due, answer = plan(current, wish), None
     if due is not None:

@@ -83,7 +83,7 @@ ARGUMENTS = {
 
 
 def differs(path: Path, content: str | None, owner: str, mode: int) -> bool:
-    """Whether the file or directory is not as it should be. An owner who is not there yet owns nothing."""
+    """Return whether the file or directory is not as it should be. An owner who is not there yet owns nothing."""
     try:
         status = path.stat()
         same_owner = status.st_uid == pwd.getpwnam(owner).pw_uid
@@ -118,7 +118,7 @@ def judge(check: list[str], before: dict[Path, tuple[str, int, str, int]]) -> st
 
 
 def runs(service: str) -> bool:
-    """Whether systemd has started the unit, as it is now, and will do so after a reboot."""
+    """Return whether systemd has started the unit, as it is now, and will do so after a reboot."""
     asked = ["systemctl", "show", "--value", "--property=ActiveState,NeedDaemonReload,UnitFileState", service]
     said = subprocess.run(asked, text=True, capture_output=True, check=True).stdout
     return sorted(said.split()) == ["active", "enabled", "no"]

@@ -81,7 +81,10 @@ def run(*argv: str) -> str:
 
 
 def connection_port(pid: int | str = "self", proc: Path = Path("/proc")) -> int | None:
-    """The port of the ssh connection that a process came by. Its ancestors know it: sudo removes it from the environment."""
+    """Return the port of the ssh connection that a process came by.
+
+    It is read from the ancestors, because sudo removes it from the environment.
+    """
     while str(pid) != "0":
         try:
             environment = (proc / str(pid) / "environ").read_bytes()
@@ -96,14 +99,14 @@ def connection_port(pid: int | str = "self", proc: Path = Path("/proc")) -> int 
 
 
 def configured_ports() -> set[int]:
-    """The ports of sshd's own configuration; none where there is no sshd."""
+    """Return the ports of sshd's own configuration; none where there is no sshd."""
     if not shutil.which("sshd", path="/usr/sbin"):
         return set()
     return {int(line.split()[1]) for line in run("/usr/sbin/sshd", "-T").splitlines() if line.startswith("port ")}
 
 
 def complete(rules: str, ssh_ports: set[int]) -> tuple[str, str]:
-    """The rules with ports and digest filled in, and the digest."""
+    """Return the rules with ports and digest filled in, and the digest."""
     ports = f"{{ {', '.join(map(str, sorted(ssh_ports or {22})))} }}"
     rules = REPLACE + rules.replace("$ssh_ports", ports)
     digest = hashlib.sha256(rules.encode()).hexdigest()[:16]
@@ -111,7 +114,7 @@ def complete(rules: str, ssh_ports: set[int]) -> tuple[str, str]:
 
 
 def loaded() -> str:
-    """The table as the kernel has it; empty when it has none."""
+    """Return the table as the kernel has it, which is empty when it has none."""
     if not shutil.which("nft", path="/usr/sbin"):
         return ""
     done = subprocess.run(["/usr/sbin/nft", "list", "table", "inet", "neon"], text=True, capture_output=True, check=False)
@@ -119,7 +122,7 @@ def loaded() -> str:
 
 
 def on_trial() -> bool:
-    """Whether the kernel has rules that nobody has confirmed yet."""
+    """Return whether the kernel has rules that are not confirmed yet."""
     return subprocess.run(["systemctl", "is-active", "--quiet", f"{UNDO}.timer"], check=False).returncode == 0
 
 

@@ -87,12 +87,12 @@ PORTS = (22, 5432, 7676, 9898)
 
 
 def former_hosts(users: dict[str, Any], ours: list[str]) -> list[str]:
-    """Hosts that the bucket's list names and that are not ours. ``users`` is what cluster.json says."""
+    """Return hosts that the bucket's list names and that are not ours. ``users`` is what cluster.json says."""
     return sorted({*users.get("hosts", []), *users.get("pageservers", [])} - {*ours})
 
 
 def higher_epoch(known: int, former: list[str], epoch: int) -> int | None:
-    """The number that the inventory must have so that former hosts end when they come back; None when it has it."""
+    """Return the epoch that the inventory needs to fence former hosts that come back, or None if it has that already."""
     needed = known + bool(former)
     return needed if epoch < needed else None
 

@@ -75,7 +75,7 @@ ARGUMENTS = {
 
 
 def is_whole(dest: Path) -> bool:
-    """Whether the artifact was unpacked to its end."""
+    """Return whether the artifact was unpacked to its end."""
     return (dest / ".complete").exists()
 
 
@@ -97,7 +97,7 @@ def unpack(archive: str, dest: Path) -> None:
 
 
 def superfluous(current: Path) -> list[Path]:
-    """Older artifacts of the same kind that nobody needs, not even to go back by one."""
+    """Return the older artifacts of the same kind that are not needed, not even for a rollback by one release."""
     kind = current.name.partition("-")[0]
     others = [path for path in current.parent.glob(f"{kind}-*") if path != current]
     others.sort(key=lambda path: path.stat().st_mtime, reverse=True)

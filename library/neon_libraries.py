@@ -73,7 +73,7 @@ ARGUMENTS = {
 
 
 def to_install(simulation: str) -> list[str]:
-    """The packages, each with its version, that ``apt-get --simulate install`` says it would install."""
+    """Return the packages, each with its version, that ``apt-get --simulate install`` says it would install."""
     return [
         f"{name}={version}" for name, version in re.findall(r"^Inst (\S+)(?: \[[^\]]*\])? \((\S+)", simulation, re.MULTILINE)
     ]

@@ -43,7 +43,7 @@ _BUILT_IN = ("C", "C.utf8", "POSIX")
 
 
 def normalized(name: str) -> str:
-    """The name as ``locale -a`` prints it."""
+    """Return the name as ``locale -a`` prints it."""
     return re.sub(r"\.[^@]+", lambda charset: charset[0].lower().replace("-", ""), name)
 
 

@@ -146,7 +146,9 @@ AllowedIPs = {address}/32
 
 
 def rules(address: str) -> dict[str, str]:
-    """Rules of routing, each selector with its action: what is from or for an address of the mesh goes into it or nowhere.
+    """Return the routing rules, each selector with its action.
+
+    Packets from or for an address of the mesh go into the mesh or nowhere.
 
     Linux takes packets for any of its addresses from every interface: a neighbour outside must get no answer. While the mesh
     is down, tokens must not leave by the default route: so the rules stay until the host is uninstalled. No firewall is needed.
@@ -161,12 +163,14 @@ def rules(address: str) -> dict[str, str]:
 
 
 def keys(config: str) -> dict[str, str]:
-    """The keys of the peers by address."""
+    """Return the keys of the peers by address."""
     return {address: key for key, address in re.findall(r"^PublicKey = (\S+)\nAllowedIPs = (\S+)/32$", config, re.MULTILINE)}
 
 
 def render(private_key: str, address: str, port: int, peers: Sequence[Mapping[str, Any]], known: Mapping[str, str]) -> str:
-    """The configuration; ``known`` are the keys of peers that say none. Who has neither is no peer yet. Raises ValueError.
+    """Return the WireGuard configuration.
+
+    Raises ValueError. ``known`` has the keys of peers that report none, and a peer without either is left out.
 
     A key is what a peer's machine has answered. This file has commands for root, so nothing but a key may come from there.
     """
@@ -192,7 +196,7 @@ def render(private_key: str, address: str, port: int, peers: Sequence[Mapping[st
 
 
 def with_mtu(config: str, mtu: int | None) -> str:
-    """The configuration with this MTU, or without any."""
+    """Return the configuration with this MTU, or without any."""
     return re.sub(r"(?m)^(Address = .*\n)(MTU = .*\n)?", rf"\1MTU = {mtu}\n" if mtu else r"\1", config)
 
 
@@ -202,7 +206,7 @@ def run(*argv: str, stdin: str | None = None) -> str:
 
 
 def runs(address: str) -> bool:
-    """Whether the network is there, with its rules; without the kernel's module its process may have died."""
+    """Return whether the network is there, with its rules; without the kernel's module its process may have died."""
     active = subprocess.run(["systemctl", "is-active", "--quiet", UNIT.name], check=False).returncode == 0
     closed = all(run("ip", "rule", "show", *selector.split()) for selector in rules(address))
     return active and closed and Path("/sys/class/net/neon").exists()

@@ -45,14 +45,14 @@ _TRIES, _WAIT_S = 5, 1.0
 
 
 def echo_request(payload: bytes) -> bytes:
-    """An ICMP message with its checksum."""
+    """Return an ICMP message with its checksum."""
     words = payload + bytes(len(payload) % 2)
     total = (_ECHO_REQUEST << 8) + sum(struct.unpack(f"!{len(words) // 2}H", words))
     return struct.pack("!BBHHH", _ECHO_REQUEST, 0, ~(total % 0xFFFF) & 0xFFFF, 0, 0) + payload
 
 
 def silent(peers: list[str], size: int) -> list[str]:
-    """The peers that do not return an IP packet of this size."""
+    """Return the peers that do not return an IP packet of this size."""
     payload, waiting = os.urandom(size - _IP_HEADER - _ICMP_HEADER), set(peers)
     with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as raw:
         for _ in range(_TRIES):

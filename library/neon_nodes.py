@@ -93,13 +93,13 @@ _PATIENCE_S = 60
 
 
 def plan(known: list[dict[str, Any]], desired: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The nodes to register: new ones, and those of which something is different."""
+    """Return the nodes to register: new ones, and those of which something is different."""
     by_id = {node["id"]: node for node in known}
     return [node for node in desired if any(by_id.get(node["id"], {}).get(name) != value for name, value in node.items())]
 
 
 def premature(known: list[dict[str, Any]], desired: list[dict[str, Any]], on_pageservers: list[int] | None) -> set[int]:
-    """The majors that are new to a cluster with compute hosts, and that a pageserver may lack."""
+    """Return the majors that are new to a cluster with compute hosts, and that a pageserver may lack."""
     if on_pageservers is None or not known:
         return set()
     offered, wanted = ({major for host in hosts for major in host["pg_versions"]} for hosts in (known, desired))
@@ -107,7 +107,7 @@ def premature(known: list[dict[str, Any]], desired: list[dict[str, Any]], on_pag
 
 
 def request(kind: str, node: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Path and body that register a node."""
+    """Return the path and body of the request that registers a node."""
     if kind == "pageservers":
         return PATHS[kind], {
             "node_id": node["id"],
@@ -124,13 +124,13 @@ def request(kind: str, node: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
 
 
 def drained(known: list[dict[str, Any]], desired: list[dict[str, Any]]) -> list[int]:
-    """The nodes of the inventory whose load goes to others."""
+    """Return the nodes of the inventory whose load goes to others."""
     ours = {node["id"] for node in desired}
     return [node["id"] for node in known if node.get("scheduling") == "draining" and node["id"] in ours]
 
 
 def unlisted(known: list[dict[str, Any]], desired: list[dict[str, Any]]) -> list[Any]:
-    """Nodes that the cluster counts on and the inventory lacks. They are dead: preflight refuses those that live."""
+    """Return nodes that the cluster counts on and the inventory lacks. They are dead: preflight refuses those that live."""
     ours = {node["id"] for node in desired}
     return [node["id"] for node in known if ours and node["id"] not in ours]  # without any it is not about this kind
 

@@ -130,7 +130,7 @@ _HIDDEN = re.compile(r"/(home|root|run/user|tmp|var/tmp)(/|$)")
 
 
 def is_pending(address: str, pending: Mapping[str, Any]) -> bool:
-    """Whether only this run makes a URL, or a HOST:PORT, reachable."""
+    """Return whether only this run makes a URL, or a HOST:PORT, reachable."""
     host = re.split("[:/]", address.rpartition("://")[2])[0]
     try:
         in_mesh = is_ipv4(host) and ipaddress.ip_address(host) in ipaddress.ip_network(pending["network"])

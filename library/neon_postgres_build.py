@@ -67,7 +67,10 @@ _UNATTENDED = {"DEBIAN_FRONTEND": "noninteractive", "NEEDRESTART_SUSPEND": "1"} 
 
 
 def save(build: Build, directory: Path) -> bool:
-    """Whether a package was downloaded. One that apt does not offer is left out; none appears half-written."""
+    """Download the build's missing packages, and return whether any was downloaded.
+
+    A package that apt does not offer is left out, and none appears half-written.
+    """
     before = build.unsaved(directory)
     for name in before:
         with tempfile.TemporaryDirectory(dir=directory, prefix=".download-") as scratch:
@@ -83,7 +86,7 @@ def missing(build: Build, directory: Path) -> list[str]:
 
 
 def to_install(build: Build, directory: Path) -> list[Path]:
-    """The saved packages that are not installed yet."""
+    """Return the saved packages that are not installed yet."""
     names = (
         build.installed.keys() | build.pinned if build.installed.keys().isdisjoint(build.unsaved(directory)) else build.pinned
     )

@@ -308,7 +308,7 @@ _LISTENS = "0A"  # in /proc/net/tcp
 
 
 def release(known: list[str], text: str) -> Iterator[Fault]:
-    """``text`` is that of /etc/os-release."""
+    """Yield a fault for an unsupported operating system. ``text`` is the content of /etc/os-release."""
     about = dict(re.findall(r'^(\w+)="?(.*?)"?$', text, re.MULTILINE))
     if about.get("VERSION_CODENAME") not in known:
         fix = f"use Debian {' or '.join(name for name in known if name != 'noble')}"
@@ -318,7 +318,7 @@ def release(known: list[str], text: str) -> Iterator[Fault]:
 
 
 def debian_upgrade(codename: str, cached: str, pg_versions: list[str], root: Path = Path("/")) -> Iterator[Fault]:
-    """Steps of an upgrade in place that were left out."""
+    """Yield a fault for each step that an in-place upgrade of Debian has left out."""
     runbook = "(docs/operate/upgrade-debian.md)"
     if cached and cached != codename:
         yield f"it runs Debian {codename}, but Ansible's cached facts say {cached}", "run again with --flush-cache"
@@ -335,7 +335,7 @@ def debian_upgrade(codename: str, cached: str, pg_versions: list[str], root: Pat
 
 
 def listeners(ports: Mapping[int, str], proc: Path = Path("/proc")) -> Iterator[tuple[int, str, str]]:
-    """Port, program and systemd unit of everything that listens on one of the ports."""
+    """Yield the port, program and systemd unit of everything that listens on one of the ports."""
     sockets = {}
     for table in ("tcp", "tcp6"):
         path = proc / "net" / table
@@ -361,14 +361,14 @@ def taken(ports: Mapping[int, str], proc: Path = Path("/proc")) -> Iterator[Faul
 
 
 def mesh_port_taken(port: int, interface: Path = Path("/sys/class/net/neon")) -> Iterator[Fault]:
-    """The kernel's WireGuard has no process that could be named."""
+    """Yield a fault if the mesh's UDP port is taken. The kernel's WireGuard has no process that could be named."""
     tables = "".join(path.read_text() for path in Path("/proc/net").glob("udp*"))
     if re.search(rf"^ *\d+: \w+:{port:04X} ", tables, re.MULTILINE) and not interface.exists():
         yield f"UDP port {port} is in use, perhaps by another WireGuard", "choose another mesh_port for this host"
 
 
 def disks(directories: list[str], min_free_mib: int, units: Path = Path("/etc/systemd/system")) -> Iterator[Fault]:
-    """Disks that are not mounted, and those without room."""
+    """Yield faults for disks that are not mounted or lack free space."""
     for unit in sorted(path for path in units.glob("*.service") if OURS.fullmatch(path.name)):
         for disk in absent(unit.read_text()):
             yield f"the data of {unit.name} are on a separate disk, and nothing is mounted at {disk}", repair(unit.name)
@@ -401,7 +401,7 @@ def names(addresses: list[str]) -> Iterator[Fault]:
 
 
 def resolve(peers: list[str]) -> dict[str, list[str]]:
-    """The IP addresses of each name; ``names`` reports those that have none."""
+    """Return the IP addresses of each name; ``names`` reports those that have none."""
     found = {}
     for peer in peers:
         with contextlib.suppress(socket.gaierror):
@@ -419,7 +419,7 @@ def floating_place(wanted: Mapping[str, Any]) -> tuple[dict[str, Any], list[Faul
 
 
 def firewalls(root: Path = Path("/")) -> Iterator[Fault]:
-    """Firewalls that are not the cluster's, and refuse what they do not know."""
+    """Yield faults for other firewalls than the cluster's that refuse unknown traffic."""
     ufw = root / "etc/ufw/ufw.conf"
     found = ["ufw"] if ufw.exists() and re.search(r"^ENABLED=yes", ufw.read_text(), re.MULTILINE | re.IGNORECASE) else []
     found += ["firewalld"] if (root / "run/firewalld.pid").exists() else []
@@ -433,7 +433,7 @@ def firewalls(root: Path = Path("/")) -> Iterator[Fault]:
 
 
 def moved(mesh_address: str, root: Path = Path("/")) -> Iterator[Fault]:
-    """Services know each other by their addresses, so a cluster that runs does not move into a mesh, nor out of it."""
+    """Yield a fault if a running cluster would move into or out of a mesh, because services know each other by address."""
     if not any(OURS.fullmatch(path.name) for path in (root / "etc/systemd/system").glob("*.service")):
         return
     config = root / "etc/wireguard/neon.conf"
@@ -451,7 +451,10 @@ def moved(mesh_address: str, root: Path = Path("/")) -> Iterator[Fault]:
 
 
 def forgotten(url: str, token: str, nodes: Mapping[str, Mapping[str, str]]) -> Iterator[Fault]:
-    """Nodes that live and that the inventory does not have there: they would be shut out, or two would have one number."""
+    """Yield faults for live nodes that the inventory lacks at their address.
+
+    They would be shut out, or two nodes would have one ID.
+    """
     api = Api(url, timeout_s=10, token=token)
     try:
         known = [(group, node) for group, path in NODES.items() for node in api.call("GET", path)]
@@ -476,14 +479,17 @@ def forgotten(url: str, token: str, nodes: Mapping[str, Mapping[str, str]]) -> I
 
 
 def majors(wanted: list[str], codename: str) -> dict[str, list[int]]:
-    """The control node compares them across hosts, and reports invalid ones."""
+    """Return the host's wanted and removed majors.
+
+    The control node compares them across hosts, and reports invalid ones.
+    """
     default = [OF_RELEASE[codename]] if codename in OF_RELEASE else []
     numbers = [int(major) for major in wanted if major.isdecimal()] or default
     return {"pg_versions": numbers, "pg_removed": removed(numbers)}
 
 
 def other_processes(pageservers: list[list[int]], units: list[str], *, partial: bool) -> Iterator[Fault]:
-    """A changed ``pageserver_processes`` that would leave a process without firewall rules, on this host or on others."""
+    """Yield faults for a changed ``pageserver_processes`` that would leave a process on any host without firewall rules."""
     for ids in pageservers:
         if surplus := surplus_processes(units, [node_id for some in pageservers for node_id in some], ids[0]):
             yield (
@@ -509,7 +515,10 @@ def taken_over(store: Mapping[str, str], epoch: int, *, take_over: bool) -> Iter
 
 
 def other_key(store: Mapping[str, str], fingerprint: str) -> Iterator[Fault]:
-    """Tokens are made of the key for passwords, too: with a wrong one none may be handed out."""
+    """Yield a fault if the bucket was written with another password key.
+
+    Tokens are derived from that key too, so none may be handed out with a wrong one.
+    """
     try:
         problem = sealed_otherwise(read_cluster(fetch(store, "cluster.json")), fingerprint)
     except OSError:  # as in ``taken_over``
@@ -521,7 +530,10 @@ def other_key(store: Mapping[str, str], fingerprint: str) -> Iterator[Fault]:
 
 
 def empty_store(store: Mapping[str, str] | None, objects: str) -> bool:
-    """Whether the object store is known to have no data yet. ``objects``: the directory of this host's own store."""
+    """Return whether the object store is known to have no data yet.
+
+    ``objects`` is the directory of this host's own store.
+    """
     try:
         return not has_pages(store) if store else bool(objects) and not Path(objects, "filerldb2").exists()
     except OSError:  # as in ``taken_over``; also a bucket that is still to be created
@@ -529,7 +541,10 @@ def empty_store(store: Mapping[str, str] | None, objects: str) -> bool:
 
 
 def left_behind(directory: str, units: Path = Path("/etc/systemd/system")) -> Iterator[Fault]:
-    """A store that has run must find its objects: else services add to nothing, and forget the WAL."""
+    """Yield a fault if an object store that has run would not find its objects.
+
+    Services would otherwise write to an empty store, and discard their WAL.
+    """
     unit = units / "multi-user.target.wants/object_store.service"  # it is enabled when it has answered
     if unit.exists() and not Path(directory, "filerldb2").exists():
         before = re.findall(r"^ReadWritePaths=(.+)$", unit.read_text(), re.MULTILINE)[0]
@@ -541,7 +556,7 @@ def left_behind(directory: str, units: Path = Path("/etc/systemd/system")) -> It
 
 
 def refusing(chains: str) -> list[str]:
-    """Tables of ``nft list chains`` that drop what comes in, without ours."""
+    """Return the tables of ``nft list chains`` that drop incoming packets, except ours."""
     tables = re.split(r"^table ", chains, flags=re.MULTILINE)[1:]
     return [
         f"of nftables' table {name}"
@@ -551,7 +566,7 @@ def refusing(chains: str) -> list[str]:
 
 
 def has_user(name: str) -> bool:
-    """Asked here, that spares each later run a remote command."""
+    """Return whether the user exists. Checking that here spares each later run a remote command."""
     try:
         return bool(pwd.getpwnam(name))
     except KeyError:

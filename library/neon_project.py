@@ -92,7 +92,7 @@ ARGUMENTS = ACCESS | {
 
 
 def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, dict[str, Any]] | None:
-    """Method and body of the request that is due, or None."""
+    """Return the method and body of the request that is due, or None."""
     if params["state"] == "absent":
         return None if current is None else ("DELETE", {})
     major, allowed = params["pg_version"], params["allowed_ips"]

@@ -93,7 +93,7 @@ class TooFew(Exception):
 
 
 class Misnamed(Exception):
-    """The number is another node's."""
+    """The given node ID belongs to another node."""
 
 
 def judge(known: Mapping[str, list[dict[str, Any]]], wanted: Mapping[str, Any], address: str) -> None:
@@ -108,7 +108,10 @@ def judge(known: Mapping[str, list[dict[str, Any]]], wanted: Mapping[str, Any], 
 
 
 def plan(known: Mapping[str, list[dict[str, Any]]], wanted: Mapping[str, Any]) -> list[str]:
-    """The kinds of which a node is to be removed and still known; ``known`` has others only if they answer. Raises TooFew."""
+    """Return the kinds of which a node is to be removed and is still registered.
+
+    ``known`` has other nodes only if they answer. Raises TooFew.
+    """
     kinds = [kind for kind in KINDS if any(node["id"] == wanted.get(kind) for node in known[kind])]
     for kind in kinds:
         leaving = [wanted[kind], *(wanted.get("leaving", ()) if kind == "pageserver" else ())]

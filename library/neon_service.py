@@ -162,7 +162,7 @@ class Seen:
 
 
 def version(path: Path) -> str:
-    """Names the content of a file without telling anything about it: units are no secret, and these files may be."""
+    """Identify a file's version without revealing its content, because units are no secret and these files may be."""
     try:
         status = path.stat()
     except FileNotFoundError:
@@ -171,7 +171,7 @@ def version(path: Path) -> str:
 
 
 def with_homes(unit: str) -> str:
-    """The unit, able to use its data below /home or /root. Everything else there stays hidden."""
+    """Return the unit with access to its data below /home or /root. Everything else there stays hidden."""
     written = " ".join(re.findall(r"(?m)^ReadWritePaths=(.+)$", unit)).split()
     if in_homes := [path for path in written if path.startswith(("/home/", "/root/"))]:
         return unit.replace("\nProtectHome=yes\n", f"\nProtectHome=tmpfs\nBindPaths={' '.join(in_homes)}\n")
@@ -179,7 +179,7 @@ def with_homes(unit: str) -> str:
 
 
 def complete(unit: str, code: Mapping[str, str], reads: list[str]) -> tuple[str, str]:
-    """The unit with its digest, and the digest."""
+    """Return the unit with its digest, and the digest."""
     meaning = unit
     for directory, digest in code.items():
         meaning = meaning.replace(directory, digest)

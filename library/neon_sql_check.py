@@ -89,7 +89,7 @@ _LAST_ATTEMPT_S = 40  # to connect, and for a statement
 
 
 def check(connect, deadline: float) -> dict[str, str]:
-    """Commit and read; what the server said. ``connect`` makes a connection; tries again until the deadline."""
+    """Commit and read on a connection from ``connect``, retrying until the deadline, and return what the server said."""
     import psycopg
 
     while True:

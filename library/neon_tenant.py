@@ -66,12 +66,12 @@ _PATIENCE_S = 60
 
 
 def is_attached(current: dict[str, Any] | None) -> bool:
-    """Whether the pageserver has the tenant and may write, or could until lately."""
+    """Return whether the pageserver has the tenant and may write, or could until lately."""
     return current is not None and str(current.get("mode")).startswith("Attached")
 
 
 def plan(current: dict[str, Any] | None, desired: dict[str, Any], used_generation: int = 0) -> dict[str, Any] | None:
-    """The location_config to put, or None when the pageserver has it already.
+    """Return the location_config to put, or None when the pageserver has it already.
 
     ``current`` is the pageserver's answer (None: it does not have the tenant), ``used_generation`` the highest one that object
     storage knows, for a tenant that is not attached here. A generation never goes back.
@@ -88,7 +88,7 @@ def plan(current: dict[str, Any] | None, desired: dict[str, Any], used_generatio
 
 
 def used_generation(scan: dict[str, Any] | None) -> int:
-    """The highest generation in the pageserver's answer about object storage; 0 when it has nothing of the tenant."""
+    """Return the highest generation in the pageserver's answer about object storage, or 0 when it has nothing of the tenant."""
     return max((shard.get("generation") or 0 for shard in (scan or {}).get("shards", ())), default=0)
 
 
@@ -98,7 +98,7 @@ def _explicit(config: dict[str, Any] | None) -> dict[str, Any]:
 
 
 def location(generation: int, config: dict[str, Any]) -> dict[str, Any]:
-    """The location_config of an unsharded tenant that is attached here and nowhere else."""
+    """Return the location_config of an unsharded tenant that is attached here and nowhere else."""
     return {
         "mode": ATTACHED,
         "generation": generation,

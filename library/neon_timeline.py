@@ -141,7 +141,7 @@ Step = CreateOnPageserver | CreateOnSafekeeper | PullToSafekeeper | RestoreOnSaf
 
 
 def lsn(text: str) -> int:
-    """The number of an LSN such as ``0/16B9188``."""
+    """Return the number of an LSN such as ``0/16B9188``."""
     high, _, low = text.partition("/")
     return int(high, 16) << 32 | int(low, 16)
 
@@ -161,7 +161,7 @@ def check_members(members: Mapping[int, Mapping[str, Any] | None]) -> None:
 
 
 def only_restored(status: Mapping[str, Any]) -> bool:
-    """Whether the timeline is as it came from object storage: no leader has been elected since."""
+    """Return whether the timeline is as it came from object storage: no leader has been elected since."""
     history = status.get("acceptor_state", {}).get("term_history", ())
     start, end = lsn(status["timeline_start_lsn"]), lsn(status["flush_lsn"])
     # a leader's term begins where the log ended before: with two entries that is the start, unless the log was restored
@@ -174,7 +174,7 @@ def plan(
     creation: dict[str, Any],
     offloaded_end: str = "0/0",
 ) -> list[Step]:
-    """The steps from what is there to a timeline that every member has.
+    """Return the steps from what is there to a timeline that every member has.
 
     ``timeline`` is the pageserver's TimelineInfo, ``members`` each safekeeper's TimelineStatus by node id; None where there is
     none. ``creation`` is the body that makes the timeline. ``offloaded_end`` says up to where object storage has its WAL, if no
@@ -217,7 +217,7 @@ def plan(
 
 
 def creation_body(params: Mapping[str, Any]) -> dict[str, Any]:
-    """The body of the pageserver's request that makes the timeline."""
+    """Return the body of the pageserver's request that makes the timeline."""
     body: dict[str, Any] = {"new_timeline_id": params["timeline_id"]}
     if params["ancestor_timeline_id"]:
         body["ancestor_timeline_id"] = params["ancestor_timeline_id"]
@@ -229,19 +229,19 @@ def creation_body(params: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def membership(params: Mapping[str, Any]) -> dict[str, Any]:
-    """The membership configuration that every member gets."""
+    """Return the membership configuration that every member gets."""
     members = [{"id": m["id"], "host": m["host"], "pg_port": m["pg_port"]} for m in params["safekeepers"]]
     return {"generation": params["generation"], "members": members, "new_members": None}
 
 
 def can_wait(timeline: Any, answers: Mapping[int, Any], absent: list[int]) -> bool:
-    """Whether the timeline needs nothing but the safekeepers that do not answer: a minority, and all others have it."""
+    """Return whether the timeline needs nothing but the safekeepers that do not answer: a minority, and all others have it."""
     quorum = (len(answers) + len(absent)) // 2 + 1
     return bool(absent) and timeline is not None and len(answers) >= quorum and None not in answers.values()
 
 
 class Runner:
-    """Carries out the steps."""
+    """Carries out the steps of a timeline's plan."""
 
     def __init__(self, params: Mapping[str, Any]) -> None:
         self._params = params
@@ -275,7 +275,7 @@ class Runner:
         return timeline, members, anybody.call("GET", f"{self.timeline_path}/offloaded_wal")["end_lsn"]
 
     def absent(self) -> list[int]:
-        """The safekeepers that do not answer, when nothing is to do until they are back; else none."""
+        """Return the safekeepers that do not answer, if there is nothing to do until they are back, and else none."""
         answers, absent = {}, []
         for node_id, api in self.safekeepers.items():
             try:
@@ -328,7 +328,7 @@ class Runner:
 
 
 def describe(step: Step) -> str:
-    """A step in words."""
+    """Describe a step in words."""
     if isinstance(step, CreateOnPageserver):
         return f"create it on the pageserver: {step.body}"
     if isinstance(step, CreateOnSafekeeper):

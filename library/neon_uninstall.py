@@ -158,7 +158,7 @@ _SHARED = (
 
 
 def services(units: Path) -> dict[str, list[Path]]:
-    """Our units in a directory, and the directories that each writes into."""
+    """Return our units in a directory, and the directories that each writes into."""
     found = {}
     for path in sorted(units.glob("*.service")):
         lines = path.read_text().splitlines()
@@ -175,7 +175,7 @@ def services(units: Path) -> dict[str, list[Path]]:
 def plan(
     found: Mapping[str, list[Path]], units: Iterable[str] | None, *, purge: bool, keep: Iterable[Path]
 ) -> tuple[list[str], list[Path], list[Path]]:
-    """The units to remove, the directories to delete and those that stay."""
+    """Return the units to remove, the directories to delete and those that stay."""
     if units is not None and "proxy.service" in units:  # also when the inventory no longer has its address
         units = [*units, "floating_address.service"]
     going = [name for name in found if units is None or name in units]
@@ -231,7 +231,10 @@ def in_stop_order(units: Iterable[str]) -> list[str]:
 
 
 def _leaders(group: Path) -> list[int]:
-    """Descriptors of the processes of a control group whose parent is outside: compute_ctl, which stops the others in order."""
+    """Return pidfds of a control group's processes whose parent is outside it.
+
+    Those are compute_ctl, which stops the others in order.
+    """
     pids, found = (group / "cgroup.procs").read_text().split(), []
     for pid in pids:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended meanwhile

@@ -180,7 +180,7 @@ def refuse(p: dict[str, Any]) -> None:
 
 
 def users(known: list[str], ours: list[str], *, take_over: bool, where: str) -> list[str]:
-    """The pageservers to be noted as users of the bucket. Raises BucketError when it is another cluster's.
+    """Return the pageservers to be noted as users of the bucket. Raises BucketError when it is another cluster's.
 
     A pageserver that is replaced leaves the others; only a cluster of which nobody is left needs the operator's word.
     """
@@ -227,7 +227,7 @@ def note_users(client, p: dict[str, Any]) -> bool:
 
 
 def look(client, bucket: str, deadline: float, prefix: str = "") -> str:
-    """Whether the bucket is there; waits for a service that is starting."""
+    """Find out whether the bucket exists, waiting for a service that is starting."""
     from botocore.exceptions import BotoCoreError, ClientError
 
     limited = False
@@ -315,7 +315,7 @@ def probe(p: dict[str, Any], scratch: Path, ca_file: str | None) -> list[str]:
 
 
 def connect(p: dict[str, Any], ca_file: str | None) -> Any:
-    """A client of boto3. Raises OSError."""
+    """Return a boto3 client. Raises OSError."""
     import boto3
     from botocore.config import Config
 
@@ -340,7 +340,7 @@ def connect(p: dict[str, Any], ca_file: str | None) -> Any:
 
 
 def ensure(module: AnsibleModule, scratch: Path) -> dict[str, bool]:
-    """The module's result. Raises BucketError, OSError."""
+    """Bring the bucket to its desired state, and return the module's result. Raises BucketError, OSError."""
     p, ca_file = module.params, None
     if p["ca_certificate"]:
         ca_file = str(scratch / "ca.pem")

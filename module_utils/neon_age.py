@@ -17,7 +17,7 @@ def new_key() -> tuple[str, str]:
 
 
 def _bech32(prefix: str, key: bytes) -> str:
-    """The encoding of BIP 173. A key's 256 bits fill 52 groups of five."""
+    """Encode a key as in BIP 173. A key's 256 bits fill 52 groups of five."""
     groups = _groups(int.from_bytes(key, "big") << 4, 52)
     checksum = 1
     for value in [*(ord(letter) >> 5 for letter in prefix), 0, *(ord(letter) & 31 for letter in prefix), *groups, *[0] * 6]:

@@ -52,12 +52,12 @@ class Target:
 
 
 def digest(*parts: object) -> str:
-    """Twelve hex digits that name this content."""
+    """Return twelve hex digits that identify this content."""
     return hashlib.sha256("\0".join(str(part) for part in parts).encode()).hexdigest()[:12]
 
 
 def tree_digest(root: Path) -> str:
-    """Names the content of the files below a directory; hidden ones, caches and build output do not count."""
+    """Return a digest of the files below a directory, without hidden files, caches and build output."""
     ignored = re.compile(r"\.|.*\.o$")
     names = sorted(p for p in root.rglob("*") if p.is_file() and "__pycache__" not in p.parts and not ignored.match(p.name))
     return digest(*(f"{path.relative_to(root)} {hashlib.sha256(path.read_bytes()).hexdigest()}" for path in names))
@@ -81,7 +81,10 @@ def _locked(path: Path) -> Iterator[None]:
 
 
 def once(target: Path, build: Callable[[Path], None]) -> bool:
-    """Pack what ``build`` puts into a directory as the artifact ``target``, unless it is there; whether it was built now."""
+    """Pack what ``build`` puts into a directory as the artifact ``target``, unless that exists.
+
+    Return whether it was built now.
+    """
     if target.exists():
         return False
     with _locked(Path(f"{target}.lock")):
@@ -115,7 +118,7 @@ def pack(tree: Path, target: Path) -> None:
 
 
 def pip_platform(target: Target) -> list[str]:
-    """The options that make pip choose wheels for the target instead of for this machine."""
+    """Return the options that make pip choose wheels for the target instead of for this machine."""
     options = ["--only-binary=:all:", "--implementation=cp", f"--python-version={target.python_version}"]
     tags = [f"manylinux_2_{minor}_{target.machine}" for minor in _GLIBC_MINORS]
     return [*options, *(f"--platform={tag}" for tag in (*tags, f"manylinux2014_{target.machine}"))]
@@ -138,7 +141,10 @@ def pip_install(requirements: str, into: Path, target: Target) -> None:
 
 
 def compile_bytecode(tree: Path, final: str, target: Target) -> bool:
-    """Compile the tree as it will be found on the host; False when this Python is not the target's, so the host must do it."""
+    """Compile the tree for its final path on the host.
+
+    Return False if this Python is not the target's, so the host must do it.
+    """
     if f"{sys.version_info[0]}.{sys.version_info[1]}" != target.python_version:
         return False
     run(sys.executable, "-m", "compileall", "-q", "-s", tree, "-p", final, tree)
@@ -146,7 +152,7 @@ def compile_bytecode(tree: Path, final: str, target: Target) -> bool:
 
 
 def build_dependencies(tree: Path, requirements: str, target: Target, name: str) -> None:
-    """A site-packages directory."""
+    """Build a site-packages directory with the requirements."""
     site = tree / "site-packages"
     pip_install(requirements, site, target)
     shutil.rmtree(site / "bin", ignore_errors=True)
@@ -154,7 +160,7 @@ def build_dependencies(tree: Path, requirements: str, target: Target, name: str)
 
 
 def build_release(tree: Path, project: Path, target: Target, name: str, dependencies: str) -> None:
-    """A virtual environment that holds the project; it works at ``PREFIX/name`` only."""
+    """Build a virtual environment that holds the project. It works only at ``PREFIX/name``."""
     import tomllib
 
     metadata = tomllib.loads((project / "pyproject.toml").read_text())["project"]
@@ -178,7 +184,7 @@ def build_release(tree: Path, project: Path, target: Target, name: str, dependen
 
 
 def build_tool(tree: Path, requirements: str, target: Target) -> None:
-    """The programs that a wheel ships."""
+    """Extract the programs that a wheel ships."""
     with tempfile.TemporaryDirectory() as scratch:
         pip_install(requirements, Path(scratch, "wheel"), target)
         for program in (Path(scratch, "wheel") / "bin").iterdir():
@@ -186,7 +192,7 @@ def build_tool(tree: Path, requirements: str, target: Target) -> None:
 
 
 def installed_version(package: str) -> str | None:
-    """The version of a Debian package on this machine, or None."""
+    """Return the version of a Debian package on this machine, or None."""
     if not shutil.which("dpkg-query"):
         return None
     shown = subprocess.run(
@@ -211,7 +217,7 @@ def can_compile(target: Target, major: int | None = None, version: str | None = 
 
 
 def build_libraries(tree: Path, project: Path, major: int | None, over_usr: Path | None = None) -> None:
-    """The Postgres libraries of one major, compiled against the headers that are here; without a major, the services' own.
+    """Compile the Postgres libraries of one major against the local headers, or without a major the services' own.
 
     With ``over_usr``, the build sees that directory's files in /usr, too, and nobody else does.
     """

@@ -12,7 +12,7 @@ _REMEMBERED = re.compile(r"^AssertPathIsMountPoint=(.+)$", re.MULTILINE)
 
 
 def absent(unit: str | None) -> list[str]:
-    """The mount points that a unit asks for and that have nothing mounted."""
+    """Return the mount points that a unit asks for and that have nothing mounted."""
     return [path for path in _REMEMBERED.findall(unit or "") if not os.path.ismount(path)]
 
 
@@ -31,7 +31,7 @@ def lines(data: str) -> str:
 
 
 def _is_encrypted(device: Path) -> bool:
-    """Whether a block device of sysfs is of dm-crypt, or lies wholly on such devices."""
+    """Return whether a block device of sysfs is of dm-crypt, or lies wholly on such devices."""
     uuid = device / "dm/uuid"
     if uuid.exists() and re.match("CRYPT-(?!INTEGRITY|VERITY|SUBDEV)", uuid.read_text()):
         return True

@@ -8,7 +8,7 @@ Fault = tuple[str, str]
 
 
 def place(address: str, links: list[dict[str, Any]], peers: Mapping[str, list[str]]) -> tuple[dict[str, Any], list[Fault]]:
-    """The interface, the host's address there, and those of the other proxies; or the faults.
+    """Return the interface, the host's address on it and those of the other proxies, or else the faults.
 
     ``links``: what ``ip -json address`` prints. ``peers``: the IP addresses of each other proxy's name.
     """

@@ -7,7 +7,7 @@ from typing import Any
 
 
 def is_host(name: str) -> bool:
-    """A DNS name, an alias of ssh, or an IP address."""
+    """Return whether the text is a DNS name, an alias of ssh, or an IP address."""
     if re.fullmatch(r"[\d.]+|.*:.*", name):
         return _parses(ipaddress.ip_address, name)
     return re.fullmatch(r"[\w.-]+", name) is not None
@@ -35,7 +35,9 @@ def _parses(parse: Callable[[str], object], text: str) -> bool:
 
 
 def _are_networks(value: Any) -> bool:
-    """nftables also takes ranges and DNS names, so only what looks like a network is judged."""
+    """Return whether the entries are valid. nftables also takes ranges and DNS names, so only what looks like a network is
+    validated.
+    """
     entries = value.split(",") if isinstance(value, str) else value
     return isinstance(entries, list) and all(
         _parses(lambda text: ipaddress.ip_network(text, strict=False), str(entry).strip())

@@ -52,7 +52,7 @@ class Api:
             raise ApiError(f"{method} {self.endpoint}{path}: the response is not JSON: {content[:200]!r}") from error
 
     def find(self, path: str, *, patience_s: float = 60) -> Any:
-        """The object at a path, or None when there is none (404). Raises ApiError for anything else.
+        """Return the object at a path, or None when there is none (404). Raises ApiError for anything else.
 
         Waits for a service that is starting or busy: what it has is not known yet.
         """
@@ -64,7 +64,7 @@ class Api:
             raise
 
     def listed(self, path: str, *, check_mode: bool, patience_s: float = 60) -> Any:
-        """The list at a path. In check mode a service that does not run yet has an empty one. Raises ApiError."""
+        """Return the list at a path. In check mode a service that does not run yet has an empty one. Raises ApiError."""
         try:
             return self.call_patiently("GET", path, patience_s=0 if check_mode else patience_s)
         except ApiError as error:
@@ -91,7 +91,7 @@ def node_address(node: Mapping[str, Any]) -> tuple[str, int]:
 
 
 def listens(where: tuple[str, int], timeout_s: float = 3) -> bool:
-    """Whether a service answers there."""
+    """Return whether a service answers there."""
     try:
         socket.create_connection(where, timeout_s).close()
     except OSError:
@@ -100,7 +100,7 @@ def listens(where: tuple[str, int], timeout_s: float = 3) -> bool:
 
 
 def _refusal(content: bytes) -> tuple[str, str]:
-    """Text and code (neon_services/ground/error_codes.py)."""
+    """Return the message and code of an error response (neon_services/ground/error_codes.py)."""
     try:
         body = json.loads(content)
         message = str(body["msg"] if "msg" in body else body["message"])  # /api/v2 has another shape

@@ -23,7 +23,7 @@ def _lives(pid: int) -> bool:
 
 
 def _take(argv: list[str]) -> tuple[subprocess.Popen[bytes], int, str]:
-    """The session, its exit status or 0 if it has the lock, and what it said."""
+    """Try to take the lock. Return the session, its exit status or 0 if it has the lock, and its output."""
     session = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, bufsize=0)
     assert session.stdout is not None
     said = b""
@@ -39,7 +39,7 @@ def _take(argv: list[str]) -> tuple[subprocess.Popen[bytes], int, str]:
 
 
 def keep(argv: list[str], run: int, beat_s: float, report: IO[str]) -> None:
-    """The keeper. It takes the lock again after a reboot of the host, or a lost connection."""
+    """Hold the lock, and take it again after a reboot of the host or a lost connection."""
     session, status, said = _take(argv)
     with report:
         json.dump([status, said], report)

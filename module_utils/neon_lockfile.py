@@ -26,7 +26,7 @@ class LockfileError(Exception):
 
 
 def normalized(name: str) -> str:
-    """A distribution's name as Python's packaging compares it."""
+    """Return a distribution's name as Python's packaging compares it."""
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
@@ -62,7 +62,7 @@ def parse(text: str) -> list[Requirement]:
 
 
 def closure(requirements: Iterable[Requirement], roots: Iterable[str]) -> list[Requirement]:
-    """The requirements named by ``roots`` (``name>=1`` and the like) and all that those need, in the lock file's order."""
+    """Return the requirements named by ``roots`` (such as ``name>=1``) and their dependencies, in the lock file's order."""
     everything = list(requirements)
     wanted = {normalized(re.split(r"[^A-Za-z0-9._-]", root, maxsplit=1)[0]) for root in roots}
     missing = wanted - {requirement.name for requirement in everything}
@@ -76,7 +76,7 @@ def closure(requirements: Iterable[Requirement], roots: Iterable[str]) -> list[R
 
 
 def for_python(requirements: Iterable[Requirement], python_version: str, machine: str) -> str:
-    """The requirements file for a target such as ``3.13`` on ``x86_64``, without markers."""
+    """Return the requirements file for a target such as ``3.13`` on ``x86_64``, without markers."""
     from packaging.markers import Marker
 
     environment = {

@@ -9,13 +9,13 @@ OF_RELEASE = {"bookworm": 15, "trixie": 17, "noble": 16}
 
 
 def listed(value: Any) -> list[str]:
-    """``postgres_versions`` as a list. An INI inventory gives text, a tuple or one number."""
+    """Return ``postgres_versions`` as a list. An INI inventory gives text, a tuple or one number."""
     entries = value if isinstance(value, list | tuple) else str(value).split(",")
     return sorted({str(entry).strip() for entry in entries})
 
 
 def removed(wanted: Collection[int]) -> list[int]:
-    """The other majors whose server and libraries this host has."""
+    """Return the other majors whose server and libraries this host has."""
     return [
         major
         for major in map(int, SUPPORTED)

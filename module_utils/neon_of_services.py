@@ -6,7 +6,7 @@ from types import ModuleType
 
 
 def load(path: str) -> ModuleType:
-    """``path`` is below neon_services/; the file imports nothing from there."""
+    """Import a file by its ``path`` below neon_services/. The file must import nothing from there."""
     source = Path(__file__).resolve().parents[1] / "neon_services" / path
     spec = importlib.util.spec_from_file_location(f"neon_{source.stem}_of_services", source)
     assert spec is not None and spec.loader is not None

@@ -23,7 +23,10 @@ _NOBODY = 65534
 
 
 def _get(url: str, trusted: ssl.SSLContext | None = None) -> tuple[int, dict[str, Any]]:
-    """The status and the JSON object, if any. Like the services, it uses no proxy. Raises ConnectionError."""
+    """GET a URL without a proxy, as the services do, and return the status and the JSON object, if any.
+
+    Raises ConnectionError.
+    """
     try:
         parts = urlsplit(url)
         if parts.scheme == "https":
@@ -46,7 +49,10 @@ def _get(url: str, trusted: ssl.SSLContext | None = None) -> tuple[int, dict[str
 
 
 def alertmanager(address: str) -> Fault | None:
-    """Prometheus sends its alerts there by plain HTTP, without a password or a path prefix."""
+    """Check an Alertmanager's address.
+
+    Prometheus sends its alerts there by plain HTTP, without a password or a path prefix.
+    """
     if not re.fullmatch(r"([\w.-]+|\[[\da-fA-F:.]+\])(:\d+)?", address):
         return f"monitoring_alertmanagers has {address!r}", "write it as HOST:PORT, without http:// or a path"
     url = f"http://{address}/api/v2/status"
@@ -63,7 +69,10 @@ def alertmanager(address: str) -> Fault | None:
 
 
 def identity_provider(issuer: str, ca_certificate: str) -> Fault | None:
-    """The discovery document and the keys. Only a sign-in can prove the client's ID, secret and redirect URI."""
+    """Check the provider's discovery document and keys.
+
+    Only a sign-in can prove the client's ID, secret and redirect URI.
+    """
     try:
         trusted = ssl.create_default_context(cadata=ca_certificate or None)
     except (ssl.SSLError, TypeError):
@@ -102,7 +111,10 @@ def _discover(issuer: str, trusted: ssl.SSLContext) -> Fault | None:
 
 
 def of_others(path: str, variable: str, user: str) -> Fault | None:
-    """The run would give the directory to ``user`` alone, and so lock out the users who have files in it."""
+    """Return a fault if the directory has files and another owner.
+
+    The run would give it to ``user`` alone, and so lock out the users who have files in it.
+    """
     place = Path(path)
     owners = {entry.pw_uid for entry in pwd.getpwall() if entry.pw_name == user}
     if place.is_dir() and place.stat().st_uid not in owners and any(one.name != "lost+found" for one in place.iterdir()):
@@ -111,7 +123,7 @@ def of_others(path: str, variable: str, user: str) -> Fault | None:
 
 
 def directory(path: str, variable: str, user: str, *, must_exist: bool = False) -> Fault | None:
-    """Whether ``user``, who may not exist yet, can write there once the run has created the directory for that user."""
+    """Return a fault unless ``user`` can write to the directory once the run has created it. The user may not exist yet."""
     place = next(one for one in (Path(path), *Path(path).parents) if os.path.lexists(one))
     if must_exist and place != Path(path):
         return f"the directory {path} does not exist", f"create or mount it, or correct {variable}"

@@ -39,13 +39,13 @@ class Build:
 
     @property
     def headers(self) -> str:
-        """The libraries are compiled against this package, which need not be installed."""
+        """Return the package of headers that the libraries are compiled against. It need not be installed."""
         return self.server.replace("-", "-server-dev-")
 
     def file(self, name: str, directory: Path) -> Path | None:
-        """The saved package of this build."""
+        """Return the saved package of this build."""
         return next(directory.glob(f"{name}_{self.version.replace(':', '%3a')}_*.deb"), None)
 
     def unsaved(self, directory: Path) -> list[str]:
-        """The packages that are to be saved, and are not."""
+        """Return the packages that are to be saved, and are not."""
         return sorted(name for name in {self.server, self.headers, *self.installed} if not self.file(name, directory))

@@ -34,7 +34,7 @@ class PublicApi:
         self._check_mode = check_mode
 
     def project(self, name: str) -> dict[str, Any] | None:
-        """The project with this name or id. Raises ApiError."""
+        """Return the project with this name or id. Raises ApiError."""
         found: list[dict[str, Any]] = []
         path = f"/projects?limit={_PAGE}"
         while answer := self._api.listed(path, check_mode=self._check_mode):
@@ -48,7 +48,7 @@ class PublicApi:
         return list(self.get(f"/projects/{project['id']}/branches")["branches"])
 
     def get(self, path: str) -> Any:
-        """An object that is there."""
+        """GET an object that must exist."""
         return self._api.call_patiently("GET", path, patience_s=_PATIENCE_S)
 
     def change(self, method: str, path: str, body: Any = None) -> Any:
@@ -74,7 +74,7 @@ class PublicApi:
 
 
 def in_place_upgrade(current: dict[str, Any], params: dict[str, Any]) -> dict[str, Any] | None:
-    """The body of the upgrade that a project or branch needs, or None. Raises ApiError unless it was asked for."""
+    """Return the body of the upgrade that a project or branch needs, or None. Raises ApiError unless it was asked for."""
     wanted = params["pg_version"]
     if wanted is None or wanted == (major := current["pg_version"]):
         return None
@@ -86,7 +86,7 @@ def in_place_upgrade(current: dict[str, Any], params: dict[str, Any]) -> dict[st
 
 
 def one(objects: list[dict[str, Any]], name: str, kind: str) -> dict[str, Any] | None:
-    """The object with this id, or else with this name."""
+    """Return the object with this id, or else with this name."""
     found = [item for item in objects if item["id"] == name] or [item for item in objects if item.get("name") == name]
     if len(found) > 1:
         ids = ", ".join(item["id"] for item in found)

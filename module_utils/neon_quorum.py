@@ -77,7 +77,7 @@ def obstacle(node_id: int, others: Mapping[int, Timelines], targets: Mapping[tup
 
 
 def ask(endpoint: str, token: str | None = None) -> Timelines:
-    """The timelines of one safekeeper, or None when it does not answer."""
+    """Return the timelines of one safekeeper, or None when it does not answer."""
     api = Api(endpoint, timeout_s=5, token=token)
     try:
         names = [(item["tenant_id"], item["timeline_id"]) for item in api.call("GET", "/v1/tenant/timeline")]

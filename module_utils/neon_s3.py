@@ -79,7 +79,7 @@ OF_THE_CLUSTER = Use()
 
 
 def signature(secret_key: str, scope: str, text: str) -> str:
-    """The signature of ``text`` by AWS's fourth version; ``scope`` is date/region/service/aws4_request."""
+    """Sign ``text`` with AWS Signature Version 4. ``scope`` is date/region/service/aws4_request."""
     key = f"AWS4{secret_key}".encode()
     for part in scope.split("/"):
         key = hmac.digest(key, part.encode(), "sha256")
@@ -106,7 +106,10 @@ def _keys_from(command: str) -> tuple[str, str, str]:
 
 
 def keys(store: Mapping[str, str]) -> tuple[str, str, str]:
-    """Access key, secret key and session token: those of the credential process, if there is one. Raises SettingError."""
+    """Return the access key, secret key and session token, from the credential process if there is one.
+
+    Raises SettingError.
+    """
     if store.get("credential_process"):
         return _keys_from(store["credential_process"].strip())
     return store["access_key"], store["secret_key"], store.get("session_token") or ""
@@ -122,7 +125,10 @@ def _trusting(ca_certificate: str, variables: str) -> ssl.SSLContext:
 
 
 def _open(asked: urllib.request.Request, timeout_s: float, ca_certificate: str) -> Any:
-    """A good answer; waits while the store throttles. Raises OSError, and HTTPError is one."""
+    """Send the request, waiting while the store throttles, and return a successful response.
+
+    Raises OSError, which includes HTTPError.
+    """
     attempts = 1
     while True:
         try:
@@ -136,12 +142,12 @@ def _open(asked: urllib.request.Request, timeout_s: float, ca_certificate: str) 
 
 
 def content_md5(body: bytes) -> str:
-    """A bucket with Object Lock refuses an upload without it."""
+    """Return the value of Content-MD5, without which a bucket with Object Lock refuses an upload."""
     return base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
 
 
 def request(method: str, url: str, store: Mapping[str, str], body: bytes = b"", **headers: str) -> urllib.request.Request:
-    """A request as the service wants it signed. ``store`` has region, access_key and secret_key."""
+    """Build a signed request. ``store`` has region, access_key and secret_key."""
     moment = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     parts = urllib.parse.urlsplit(url)
     digest = hashlib.sha256(body).hexdigest()
@@ -163,7 +169,7 @@ def request(method: str, url: str, store: Mapping[str, str], body: bytes = b"", 
 
 
 def ask(asked: urllib.request.Request, timeout_s: float = 10, ca_certificate: str = "") -> Answer:
-    """The store's answer, whatever it is. Raises OSError when there is none."""
+    """Return the store's answer, whatever it is. Raises OSError when there is none."""
     try:
         with _open(asked, timeout_s, ca_certificate) as answer:
             return Answer(answer.status, content=answer.read(1024))
@@ -186,7 +192,7 @@ def _object_url(store: Mapping[str, str], name: str) -> str:
 
 
 def fetch(store: Mapping[str, str], name: str, timeout_s: float = 10) -> bytes:
-    """An object below the prefix; b"" when there is none. Raises OSError, and HTTPError is one."""
+    """Return an object below the prefix, or b"" if there is none. Raises OSError, which includes HTTPError."""
     try:
         with _open(request("GET", _object_url(store, name), store), timeout_s, store.get("ca_certificate", "")) as answer:
             return answer.read()
@@ -197,7 +203,7 @@ def fetch(store: Mapping[str, str], name: str, timeout_s: float = 10) -> bytes:
 
 
 def has_pages(store: Mapping[str, str], timeout_s: float = 10) -> bool:
-    """Whether a pageserver has ever written below the prefix. Raises OSError."""
+    """Return whether a pageserver has ever written below the prefix. Raises OSError."""
     below = urllib.parse.quote(f"{store['prefix'].strip('/')}/pageserver/".lstrip("/"), safe="")
     url = f"{bucket_url(store)}?list-type=2&max-keys=1&prefix={below}"
     with _open(request("GET", url, store), timeout_s, store.get("ca_certificate", "")) as answer:
@@ -226,7 +232,10 @@ def sealed_otherwise(cluster: Mapping[str, Any], password_key: str) -> str | Non
 
 
 def read_epoch(content: bytes, without: int) -> int:
-    """The number in the object cluster_epoch; ``without`` one when there is no object. Raises ValueError with the repair."""
+    """Return the number in the object cluster_epoch, or ``without`` if there is no object.
+
+    Raises ValueError with the fix.
+    """
     try:
         return int(content or without)
     except ValueError as error:

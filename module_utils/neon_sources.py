@@ -27,7 +27,7 @@ _MENTION = re.compile(rf"\b({PACKAGE}[\w.]*)(?: import (\([^)]*\)|[^\n]*))?")
 
 @functools.cache
 def _mentioned(path: Path) -> frozenset[str]:
-    """The names in a file that may be modules of this project: all that it can import, wherever it does so."""
+    """Return the names in a file that may be modules of this project: all that it can import, wherever it does so."""
     names = set()
     for module, imported in _MENTION.findall(path.read_text()):
         names |= {module, *(f"{module}.{name}" for name in re.findall(r"\w+", imported))}
@@ -36,7 +36,7 @@ def _mentioned(path: Path) -> frozenset[str]:
 
 @functools.cache
 def _files(project: Path, name: str) -> tuple[Path, ...]:
-    """The file of a module, and those of the packages around it; nothing for a name that is no module of ours."""
+    """Return the file of a module and those of its enclosing packages, or nothing for a name that is no module of ours."""
     around, _, _ = name.rpartition(".")
     place = project.joinpath(*name.split("."))
     here = (path for path in (place / "__init__.py", place.with_suffix(".py")) if path.is_file())
@@ -44,7 +44,7 @@ def _files(project: Path, name: str) -> tuple[Path, ...]:
 
 
 def python_sources(project: Path, module: str) -> list[str]:
-    """Every file that the module can import, itself included, relative to the project."""
+    """Return every file that the module can import, itself included, relative to the project."""
     found: set[Path] = set()
     waiting = list(_files(project, module))
     while waiting:
@@ -56,7 +56,7 @@ def python_sources(project: Path, module: str) -> list[str]:
 
 
 def program_digest(project: Path, module: str, dependencies: str) -> str:
-    """Names everything that decides what the program does whose entry point is in ``module``."""
+    """Return a digest of everything that decides the behavior of the program whose entry point is in ``module``."""
     files = python_sources(project, module)
     libraries = sorted({folder for file in files for folder in C_SOURCES.get(file, ())})
     return digest(

@@ -53,7 +53,7 @@ def setting(hostvars: HostVars, host: str, name: str) -> Any:
 
 
 def number(value: Any) -> Any:
-    """A number that was quoted, or given on the command line, as the number. Anything else stays as it is."""
+    """Convert a number that was quoted, or given on the command line, to an integer. Anything else stays as it is."""
     return int(value) if isinstance(value, str) and value.isascii() and value.isdigit() else value
 
 
@@ -71,7 +71,7 @@ def outside_address(hostvars: HostVars, host: str) -> str:
 
 
 def mesh_address(hostvars: HostVars, host: str) -> str | None:
-    """The address of the host's machine in the mesh, if there is one: ``mesh_address``, else made of the machine's name.
+    """Return the mesh address of the host's machine, if any: ``mesh_address``, or else one derived from the machine's name.
 
     So no list of addresses is to be kept, and a new host changes nobody else's.
     """
@@ -92,12 +92,12 @@ def address(hostvars: HostVars, host: str) -> str:
 
 
 def machine(hostvars: HostVars, host: str) -> str:
-    """The machine that an instance runs on; by default each inventory host is one."""
+    """Return the machine that an instance runs on; by default each inventory host is one."""
     return str(hostvars[host].get("neon_machine") or host)
 
 
 def topology(groups: Groups, hostvars: HostVars) -> dict[str, Any]:
-    """Every service of the cluster with its address and ports, in inventory order."""
+    """Return every service of the cluster with its address and ports, in inventory order."""
     brokers = [
         f"http://{address(hostvars, host)}:{setting(hostvars, host, 'storage_broker_port')}"
         for host in groups.get("storage_broker", [])
@@ -146,7 +146,10 @@ def topology(groups: Groups, hostvars: HostVars) -> dict[str, Any]:
 
 
 def pageserver_processes(count: Any, node_id: Any, pg_port: Any, http_port: Any) -> list[dict[str, Any]]:
-    """Node ID and ports of each of a host's pageservers. Values that the validation refuses give only the first one."""
+    """Return the node ID and ports of each of a host's pageservers.
+
+    Values that the validation refuses give only the first.
+    """
     count, node_id, pg_port, http_port = values = [number(value) for value in (count, node_id, pg_port, http_port)]
     further = range(1, count) if all(map(is_whole, values)) and count <= PROCESSES_MAX else ()
     return [
@@ -156,31 +159,31 @@ def pageserver_processes(count: Any, node_id: Any, pg_port: Any, http_port: Any)
 
 
 def pageservers_of(hostvars: HostVars, host: str) -> list[dict[str, Any]]:
-    """``pageserver_processes`` of a host of group ``pageservers``."""
+    """Return the ``pageserver_processes`` of a host of the group ``pageservers``."""
     first = (setting(hostvars, host, f"pageserver_{name}") for name in ("node_id", "pg_port", "http_port"))
     return pageserver_processes(given(hostvars[host], "pageserver_processes"), *first)
 
 
 def first_process(node_id: int, ids: Iterable[int]) -> int | None:
-    """The lowest of these node IDs of which ``node_id`` could be a further process."""
+    """Return the lowest of these node IDs of which ``node_id`` could be a further process."""
     return min({*ids} & {node_id - n * PROCESS_ID_STEP for n in range(1, PROCESSES_MAX)}, default=None)
 
 
 def surplus_processes(units: Iterable[str], listed: Iterable[int], first_id: int | str) -> list[int]:
-    """Node IDs of the further processes of pageserver ``first_id`` that have one of these units, and are not listed."""
+    """Return the node IDs of those further processes of pageserver ``first_id`` that have a unit and are not listed."""
     installed = {int(found[1]) for unit in units if (found := re.fullmatch(r"pageserver@(\d+)\.service", unit))}
     return sorted(node_id for node_id in installed - {*listed} if first_process(node_id, [int(first_id)]) is not None)
 
 
 def ports(hostvars: HostVars, host: str, variable: str) -> list[Any]:
-    """The ports that an instance takes from this variable's on: one for each process."""
+    """Return an instance's ports for this variable, one for each process."""
     if variable.startswith("pageserver_"):
         return [process[variable.removeprefix("pageserver_")] for process in pageservers_of(hostvars, host)]
     return [setting(hostvars, host, variable)]
 
 
 def _instance(hostvars: HostVars, host: str, service: str, *ports: str) -> dict[str, Any]:
-    """An instance of a service as other hosts reach it."""
+    """Return an instance of a service as other hosts reach it."""
     where = {"name": host, "host": address(hostvars, host)}
     return where | {port: setting(hostvars, host, f"{service}_{port}") for port in ports}
 
@@ -194,12 +197,12 @@ def _netloc(host: str, port: Any) -> str:
 
 
 def is_fixed(hostvars: HostVars, host: str) -> bool:
-    """Whether a host of group ``computes`` has a compute that Ansible runs, besides the endpoints of the control plane."""
+    """Return whether a host of the group ``computes`` has a compute that Ansible runs, besides the agent's endpoints."""
     return hostvars[host].get("compute_tenant_id") is not None
 
 
 def compute_agents(groups: Groups, hostvars: HostVars) -> list[str]:
-    """The hosts that run endpoints: the first compute of each machine, when there is a control plane."""
+    """Return the hosts that run endpoints: the first compute of each machine, when there is a control plane."""
     if not groups.get("control_plane"):
         return []
     first: dict[str, str] = {}
@@ -266,7 +269,7 @@ def machine_of(groups: Groups, hostvars: HostVars, host: str, playing: Iterable[
 
 
 def mesh_members(groups: Groups, hostvars: HostVars) -> dict[str, str]:
-    """The machines in the mesh, each with the instance that prepares it."""
+    """Return the machines in the mesh, each with the instance that prepares it."""
     serving = [host for host in groups["all"] if any(host in groups.get(role, []) for role in ROLES)]
     members: dict[str, str] = {}
     for host in (*serving, *groups.get("monitoring", [])):
@@ -303,7 +306,7 @@ def mesh(groups: Groups, hostvars: HostVars, host: str) -> dict[str, Any]:
 
 
 def floating_address(groups: Groups, hostvars: HostVars, host: str) -> dict[str, Any]:
-    """The floating address that the machine of ``host`` may hold, with the other proxies' outside addresses; or nothing."""
+    """Return the floating address that the host's machine may hold, with the other proxies' outside addresses, or {}."""
     proxies = groups.get("proxies", [])
     here = [proxy for proxy in proxies if machine(hostvars, proxy) == machine(hostvars, host)]
     if not here or not (floating := hostvars[here[0]].get("proxy_floating_address")):
@@ -319,7 +322,7 @@ def readiness_addresses(groups: Groups, hostvars: HostVars, host: str) -> list[s
 
 
 def units(groups: Groups, hostvars: HostVars, hosts: Iterable[str]) -> list[str]:
-    """The systemd units of some instances."""
+    """Return the systemd units of some instances."""
     return [unit for host in hosts for unit in _units(groups, hostvars, host)]
 
 
@@ -443,7 +446,7 @@ def machine_ports(groups: Groups, hostvars: HostVars, host: str) -> dict[str, st
 
 
 def firewall_rules(groups: Groups, hostvars: HostVars, host: str) -> list[dict[str, Any]]:
-    """The ports of the machine of ``host`` with the addresses of exactly those other machines that use them, if any.
+    """Return the ports of the host's machine, each with the addresses of exactly those other machines that use it.
 
     Hosts of the group ``monitoring`` may read every HTTP port. A machine talks to itself over the loopback interface, which is
     always open. What clients connect to is in ``client_ports``.
@@ -477,13 +480,13 @@ def mesh_sources(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
 
 
 def peers(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
-    """The addresses or DNS names of other machines that the firewall of this one lets in."""
+    """Return the addresses or DNS names of other machines that the firewall of this one lets in."""
     sources = (source for rule in firewall_rules(groups, hostvars, host) for source in rule["sources"])
     return sorted({*sources, *mesh_sources(groups, hostvars, host)})
 
 
 def _ports(hostvars: HostVars, host: str, variable: str) -> list[int | str]:
-    """The port of each process, or the range that endpoints take theirs from: roles/firewall takes any range for that."""
+    """Return the port of each process, or the range of the endpoints' ports. roles/firewall takes any range for the latter."""
     first = int(setting(hostvars, host, variable))
     if variable == "compute_agent_first_port":
         return [f"{first}-{min(first + ENDPOINT_PORTS, 65535)}"]
@@ -491,7 +494,7 @@ def _ports(hostvars: HostVars, host: str, variable: str) -> list[int | str]:
 
 
 def client_ports(groups: Groups, hostvars: HostVars, host: str) -> list[int]:
-    """The ports of the machine of ``host`` that clients connect to, from wherever the operator says."""
+    """Return the ports of the machine of ``host`` that clients connect to, from wherever the operator says."""
     here = machine_of(groups, hostvars, host)["instances"]
     known = topology(groups, hostvars)
     ports = {int(compute["pg_port"]) for compute in known["computes"] if compute["name"] in here}

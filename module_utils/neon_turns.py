@@ -39,7 +39,7 @@ def finish(thing: str, locks: str = LOCKS) -> None:
 
 
 def is_awaited(answer: int = 1) -> bool:
-    """Whether the run that began this module still reads its answer."""
+    """Return whether the run that began this module still reads its answer."""
     closed = select.poll()
     closed.register(answer, 0)
     return not closed.poll(0)

@@ -26,7 +26,7 @@ def password_was_typed() -> bool:
 
 
 def locate(name: str | Path) -> Path:
-    """A relative path begins at the clone if the file is there, and else at the current directory."""
+    """Resolve a path. A relative path begins at the clone if the file is there, and else at the current directory."""
     path = Path(name).expanduser()
     return PROJECT / path if (PROJECT / path).exists() else path.absolute()
 

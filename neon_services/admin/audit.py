@@ -21,7 +21,10 @@ _PROJECTS = ("project_id", "tenant", "timeline")
 
 @contextlib.contextmanager
 def audited(cluster: Cluster | None, arguments: argparse.Namespace, words: list[str]) -> Iterator[Command]:
-    """The caller sets the outcome of a command that ends without an exception. ``words``: the command line."""
+    """Record the command line ``words`` in the audit log.
+
+    The caller sets the outcome of a command that ends without an exception.
+    """
     values = {name: _text(value) for name in _SUBJECTS if (value := getattr(arguments, name, None))}
     given = words[words.index(arguments.title.split()[1]) :]
     command = Command(
@@ -45,7 +48,10 @@ def audited(cluster: Cluster | None, arguments: argparse.Namespace, words: list[
 
 
 def _report(cluster: Cluster, command: Command) -> bool:
-    """A repair must work without the control plane, so a failure is only a warning."""
+    """Report a command to the control plane.
+
+    A failure is only a warning, because a repair must work without the control plane.
+    """
     if cluster.control_plane is None:
         return False
     try:

@@ -65,7 +65,7 @@ class Client:
             self._key = key
 
     def sign(self, scope: Scope, life_s: int = TOKEN_LIFE_S, **claims: str) -> str:
-        """A new token. Raises ConfigError."""
+        """Sign a new token. Raises ConfigError."""
         if self._key is None:
             raise ConfigError("only the hosts of the control plane have the key that signs tokens: run neon-admin there")
         return sign_token(self._key, {"scope": scope.value, "exp": int(time.time()) + life_s, **claims})
@@ -84,7 +84,7 @@ class Client:
             raise RequestFailed(f"{at.url}{path} does not answer with JSON: is another program on that port?") from None
 
     def find(self, scope: Scope, at: Endpoint, path: str, timeout_s: float = PROBE_TIMEOUT_S) -> Any:
-        """GET; None for status 404. Raises RequestFailed."""
+        """GET a path, and return None for status 404. Raises RequestFailed."""
         try:
             return self.call(scope, "GET", at, path, timeout_s=timeout_s)
         except RequestFailed as error:
@@ -101,7 +101,7 @@ class Client:
         body: bytes | Iterable[bytes] | None,
         timeout_s: float | None,
     ) -> bytes:
-        """The body of the answer. Raises RequestFailed."""
+        """Send a request, and return the body of the answer. Raises RequestFailed."""
         with self._answer(scope, method, at, path, body, timeout_s) as answer:
             return answer.read(_ANSWER_MAX_BYTES)
 

@@ -83,7 +83,7 @@ class Cluster:
     """A live view of the cluster. Nothing is cached, so commands that wait see the changes."""
 
     def __init__(self, client: Client, control_plane: Endpoint | None, nodes: Sequence[Node] = ()) -> None:
-        """``nodes`` are used when there is no control plane to ask."""
+        """Set up the view. ``nodes`` are used when there is no control plane to ask."""
         self.client = client
         self.control_plane = control_plane
         self._nodes = nodes
@@ -95,7 +95,7 @@ class Cluster:
         return self.control_plane
 
     def control(self, method: str, path: str, body: Any = None, timeout_s: float | None = 60) -> Any:
-        """A request to the control plane. Raises ConfigError or RequestFailed."""
+        """Send a request to the control plane. Raises ConfigError or RequestFailed."""
         try:
             return self.client.call(Scope.ADMIN, method, self.require_control_plane(), path, body, timeout_s)
         except RequestFailed as error:
@@ -138,11 +138,14 @@ class Cluster:
             raise _of_control_plane(error) from None
 
     def settings(self, timeline: Timeline) -> dict[str, str]:
-        """The settings of its endpoint that change answers. Only a control plane knows any. Raises RequestFailed."""
+        """Return those settings of the timeline's endpoint that affect query results.
+
+        Only a control plane knows any. Raises RequestFailed.
+        """
         return self.report(f"/control/v1/timeline/{timeline.id}/settings") or {}
 
     def attached_to(self, pageserver: Node) -> list[str]:
-        """The ids of the tenants that a pageserver serves."""
+        """Return the ids of the tenants that a pageserver serves."""
         locations = self.client.call(Scope.PAGESERVER_API, "GET", pageserver.http, "/v1/location_config", timeout_s=10)
         return [tenant for tenant, conf in locations["tenant_shards"] if conf["mode"].startswith("Attached")]
 

@@ -43,7 +43,10 @@ def _user(name: str | None) -> pwd.struct_passwd:
 
 @contextlib.contextmanager
 def unpacking(directory: Path, owner: str | None, settings: Mapping[str, str]) -> Iterator[IO[bytes]]:
-    """A stream for the tar of a fullbackup, whose endpoint has these settings. Raises ConfigError, NeonError, OSError."""
+    """Yield a stream that unpacks the tar of a fullbackup, whose endpoint has these settings.
+
+    Raises ConfigError, NeonError, OSError.
+    """
     user, directory = _user(owner), directory.absolute()
     if os.path.lexists(directory):
         raise ConfigError(f"{directory} exists already: name a new directory")
@@ -69,7 +72,7 @@ def unpacking(directory: Path, owner: str | None, settings: Mapping[str, str]) -
 
 
 def configuration(control: ControlFile, major: int, origins_bytes: int, owner: str, stand_in: bytes = b"") -> dict[str, str]:
-    """The files that replace those of a fullbackup, whose rules trust every user of the host."""
+    """Return the files that replace those of a fullbackup, whose rules trust every user of the host."""
     superuser = f'"{stand_in.decode()}"' if stand_in else "cloud_admin"
     return {
         "postgresql.conf": (
@@ -87,7 +90,10 @@ def configuration(control: ControlFile, major: int, origins_bytes: int, owner: s
 
 
 def carried_settings(of_endpoint: Mapping[str, str], alter_system: bytes) -> bytes:
-    """The lines of postgresql.conf for the settings that change answers. Those of ALTER SYSTEM come last, so they win."""
+    """Return the lines of postgresql.conf for the settings that affect query results.
+
+    Those of ALTER SYSTEM come last, so they win.
+    """
     quoted = {name: value.replace("\\", "\\\\").replace("'", "''") for name, value in of_endpoint.items()}
     carried = b""
     for line in [f"{name} = '{value}'".encode() for name, value in quoted.items()] + alter_system.split(b"\n"):

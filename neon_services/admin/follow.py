@@ -55,7 +55,7 @@ def source(cluster: Cluster, name: str, changes: dict[str, Any], accept: dict[st
 
 
 def verify(cluster: Cluster, name: str, wish: dict[str, Any]) -> Result:
-    """The comparison goes on in the cluster if this command is interrupted."""
+    """Compare a project's rows with its source's. The comparison goes on in the cluster if this command is interrupted."""
     path, progress, shown_at = _path(cluster, name), Progress(), time.monotonic()
     _await_copy(cluster, path, progress)
     status = cluster.control("POST", f"{path}/verify", wish, timeout_s=300)["follow"]

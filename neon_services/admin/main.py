@@ -405,7 +405,6 @@ def _cluster_if_selected(arguments: argparse.Namespace) -> Cluster | None:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """The console script."""
     arguments = make_parser().parse_args(argv)
     try:
         cluster = arguments.find_cluster(arguments)

@@ -26,7 +26,10 @@ class Result:
 
 
 def printable(text: str) -> str:
-    """Users name projects and branches: their control characters must not reach the operator's terminal."""
+    """Escape control characters.
+
+    Users name projects and branches, and such characters must not reach the operator's terminal.
+    """
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 

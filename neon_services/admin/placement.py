@@ -43,7 +43,7 @@ def _schedule(cluster: Cluster, node: Node, *, draining: bool) -> None:
 
 
 def _users(cluster: Cluster, node: Node) -> list[Tenant]:
-    """The tenants that depend on a node."""
+    """Return the tenants that depend on a node."""
     if node.kind == COMPUTE_HOST:
         return [t for t in cluster.tenants() if node.id in t.compute_hosts]
     if node.kind == PAGESERVER:
@@ -82,7 +82,7 @@ def switch_over(cluster: Cluster, endpoint_id: str, host: str | None) -> Result:
 
 
 def _require_active(cluster: Cluster, kind: str, ids: list[int]) -> None:
-    """The control plane would move the work away from a draining node again."""
+    """Raise ConfigError for a draining node, from which the control plane would move the work away again."""
     for node in (cluster.node(kind, node_id) for node_id in ids):
         if node.scheduling == "draining":
             raise ConfigError(f"{node} is draining: run `neon-admin activate {node}` first")

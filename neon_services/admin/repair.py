@@ -73,7 +73,7 @@ class _Members:
 
     @property
     def configured(self) -> list[int]:
-        """The members according to the safekeepers themselves."""
+        """Return the members according to the safekeepers themselves."""
         return [member["id"] for member in self.mconf["members"]] if self.mconf else []
 
     @property

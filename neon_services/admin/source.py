@@ -24,7 +24,7 @@ class Source:
     """An SQL session and a replication session. Every method raises NeonError."""
 
     def __init__(self, login: Mapping[str, str]) -> None:
-        """``login`` has libpq's connection parameters."""
+        """Set up the source from ``login``, which has libpq's connection parameters."""
         sslmode = os.environ.get("PGSSLMODE") or default_sslmode(login.get("host", ""))
         self._login = {"application_name": "neon-admin", "sslmode": sslmode, **login}
 
@@ -43,7 +43,7 @@ class Source:
         return {name: facts[name] for name in ("pg_version", "database", "locales", "settings", "libraries")} | dict(found)
 
     def base_backup(self, progress: Progress) -> Iterator[bytes]:
-        """A tar of the data directory with its WAL, from Postgres 15 or later."""
+        """Yield a tar of the data directory with its WAL, from Postgres 15 or later."""
         pieces = self._pieces(progress)
 
         async def next_piece() -> bytes | None:

@@ -33,13 +33,13 @@ class StockTar:
     """An archive consists of ``data``, ``configuration``, the control file and ``END``, in this order."""
 
     def __init__(self, settings: Mapping[str, str]) -> None:
-        """``settings`` are those of the branch's endpoint."""
+        """Set up the rewrite with the ``settings`` of the branch's endpoint."""
         self._settings = settings
         self._files: dict[str, bytes] = {}
 
     @property
     def control(self) -> bytes:
-        """The control file of the fullbackup, once ``data`` has ended."""
+        """Return the control file of the fullbackup, once ``data`` has ended."""
         return self._files[CONTROL_FILE]
 
     def data(self, fullbackup: IO[bytes] | io.RawIOBase, *, with_wal: bool) -> Iterator[bytes]:
@@ -70,7 +70,7 @@ class StockTar:
         yield bytes(-header.size % tarfile.BLOCKSIZE)
 
     def configuration(self, control: ControlFile) -> Iterator[bytes]:
-        """The configuration files, with the limits that this control file has."""
+        """Yield the configuration files, with the limits that this control file has."""
         found = self._files
         origins_bytes, stand_in = len(found.get(ORIGINS_FILE, b"")), found.get(SUPERUSER_FILE, b"")
         carried = carried_settings(self._settings, found.get(ALTER_SYSTEM_FILE, b""))
@@ -80,7 +80,10 @@ class StockTar:
 
 @contextlib.contextmanager
 def rewriting(target: IO[bytes], settings: Mapping[str, str]) -> Iterator[IO[bytes]]:
-    """A stream for a fullbackup. The archive gets its control file only if the block succeeds. Raises NeonError, OSError."""
+    """Yield a stream that rewrites a fullbackup into ``target``.
+
+    The archive gets its control file only if the block succeeds. Raises NeonError, OSError.
+    """
     if target.isatty():
         raise ConfigError("export writes a tar archive to its standard output: redirect that to a file")
     tar, (reading, writing) = StockTar(settings), os.pipe()

@@ -79,7 +79,10 @@ def export_directory(
 def export(
     cluster: Cluster, name: str, lsn: Lsn | None, target: IO[bytes], discarded: list[str], progress: Progress | None = None
 ) -> None:
-    """``discarded`` are the patterns of the unlogged tables that may be empty."""
+    """Write a branch to ``target`` as a tar archive.
+
+    ``discarded`` are the patterns of the unlogged tables that may be empty.
+    """
     if target.isatty():
         raise ConfigError("export writes a tar archive to its standard output: redirect that to a file")
     tenant, timeline = cluster.timeline(name)

@@ -78,7 +78,7 @@ class ActivityWatch:
         self.query_number: int | None = None  #: of the look that Postgres has not answered yet
 
     async def connect_unnoticed(self, server: Server, database: str) -> Session:
-        """A session that does not postpone the suspension."""
+        """Open a session that does not postpone the suspension."""
         self._own_sessions += 1
         try:
             return await server.connect(database)
@@ -105,7 +105,7 @@ class ActivityWatch:
         self._wanted.set()
 
     async def _follow_seal(self, session: Session, is_sealed: bool | None) -> bool:
-        """See postgres_ext/neon/sessions/suspension.c."""
+        """Set or reset ``neon.seal`` as needed, and return whether it is set (postgres_ext/neon/sessions/suspension.c)."""
         seals = time.monotonic() < self._sealed_until or bool(self._sealed_until and self._status.current in TERMINATING)
         if seals != is_sealed:
             await session.execute("SET neon.seal = on" if seals else "RESET neon.seal")

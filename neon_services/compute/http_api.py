@@ -44,7 +44,7 @@ def _json(value: Any, status: int = 200) -> web.Response:
 
 @web.middleware
 async def errors(request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]) -> web.StreamResponse:
-    """Every error as ``{"error": ...}``."""
+    """Answer every error as ``{"error": ...}``."""
     try:
         return await handler(request)
     except web.HTTPException as error:
@@ -81,7 +81,6 @@ class ExternalApi:
         self._reports_changes = obeys_this_machine or verifier is not None  # they name roles, and /status may be open to all
 
     def application(self) -> web.Application:
-        """The aiohttp application."""
         application = web.Application(middlewares=[errors, self._authorize], client_max_size=SPEC_MAX_BYTES)
         router = application.router
         router.add_get("/status", self._status)
@@ -219,7 +218,7 @@ def _text(node: ComputeNode) -> str | None:
 
 
 def internal_application(node: ComputeNode) -> web.Application:
-    """The API on ``--internal-http-port``: only for programs on this machine."""
+    """Build the API on ``--internal-http-port``, which is only for programs on this machine."""
 
     async def status(_: web.Request) -> web.Response:
         return _json({"status": node.status.current.value})

@@ -41,7 +41,7 @@ LINGER_S = 30.0  # how long /status can be read after a failed start or a termin
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """Neon's command line."""
+    """Build the parser of the command line, which is upstream Neon's."""
     parser = argparse.ArgumentParser(prog="compute_ctl", description=__doc__.splitlines()[0], allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"compute_ctl {__version__}")
     parser.add_argument("-D", "--pgdata", type=Path, required=True, help="data directory, recreated at each start")
@@ -124,9 +124,10 @@ def _options(arguments: argparse.Namespace, proposer: ProposerProgram) -> Comput
 
 
 async def _stop_on_signal(node: ComputeNode, signalled: asyncio.Event) -> None:
-    """SIGTERM asks for a fast shutdown, however often it comes: a manager and the kernel may both send it.
+    """Stop the compute at each stop signal.
 
-    SIGQUIT, and a second SIGINT from somebody who waits at a terminal, ask for an immediate one.
+    SIGTERM asks for a fast shutdown, however often it comes: a manager and the kernel may both send it. SIGQUIT, and a second
+    SIGINT from a user at a terminal, ask for an immediate one.
     """
     interrupted = False
     while True:
@@ -228,7 +229,6 @@ async def _linger(node: ComputeNode, signalled: asyncio.Event) -> None:
 
 
 def main() -> int:
-    """The console script."""
     arguments = build_parser().parse_args()
     configure_logging()
     proposer = ProposerProgram([arguments.walproposer] if arguments.walproposer else [])

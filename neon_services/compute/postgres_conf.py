@@ -108,7 +108,7 @@ def positions_file(pgdata: Path) -> Path:
 
 
 def quote(value: str) -> str:
-    """A value for postgresql.conf."""
+    """Quote a value for postgresql.conf."""
     return "'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
@@ -140,7 +140,7 @@ def read_system_settings(content: bytes) -> dict[str, str]:
 
 
 def make_system_settings(settings: Mapping[str, str]) -> bytes:
-    """postgresql.auto.conf with these settings."""
+    """Return the content of postgresql.auto.conf with these settings."""
     return "".join(f"{name} = {quote(value)}\n" for name, value in settings.items()).encode("latin-1")
 
 
@@ -209,7 +209,7 @@ def make_postgres_settings(
 
 
 def _wal_sizes(disk_bytes: int | None, memory_mb: int) -> dict[str, str]:
-    """Stock Postgres has 1 GB of WAL between checkpoints.
+    """Return the WAL size settings for this disk and memory. Stock Postgres has 1 GB of WAL between checkpoints.
 
     On a small disk that would leave nothing for the cache. A large endpoint would write all its buffers every few seconds.
     """
@@ -221,13 +221,13 @@ def _wal_sizes(disk_bytes: int | None, memory_mb: int) -> dict[str, str]:
 
 
 def libraries_in(value: str) -> list[str]:
-    """A list of libraries, without ours."""
+    """Parse a list of libraries, leaving out ``neon``."""
     names = [part.strip().strip('"') for part in value.split(",") if part.strip()]
     return [name for name in names if name.rpartition("/")[2].removesuffix(".so") != "neon"]
 
 
 def _raised(configured: Mapping[str, str], needed: Mapping[str, int | str]) -> dict[str, str]:
-    """The settings that are configured lower than the data need, with the values that they need."""
+    """Return the settings that are configured lower than the data need, with the values that they need."""
     raised = {}
     for name, least in needed.items():
         value = configured[name].strip().lower()
@@ -266,7 +266,7 @@ def _forced(
 
 
 def make_pg_hba(system_user: str | None, *, library_asks: bool = False, superuser: str = SUPERUSER) -> str:
-    """The system user that runs the compute is its superuser by socket; everybody else needs a password.
+    """Return a pg_hba.conf in which the compute's system user is the superuser by socket, and all others need a password.
 
     Postgres cannot recognise a user without a name (None): then nobody else may be able to reach the socket.
     With ``library_asks``, postgres_ext/neon/standby.c asks clients for their passwords instead of the server.
@@ -287,7 +287,10 @@ def make_pg_ident(system_user: str | None, superuser: str = SUPERUSER) -> str:
 
 
 def find_system_user(socket_directory: str) -> str | None:
-    """The name of this process's user; that of an endpoint has none. Raises ConfigError when others could log in as it then."""
+    """Return the name of this process's user, or None for an endpoint's nameless user.
+
+    Raises ConfigError if other users could then log in as it.
+    """
     uid = os.geteuid()
     try:
         return pwd.getpwuid(uid).pw_name

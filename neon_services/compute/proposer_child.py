@@ -41,7 +41,7 @@ _TIMEOUTS = {
 
 
 def config_of(spec: ComputeSpec, pg_version: int, positions_file: Path) -> dict[str, Any]:
-    """The walproposer's configuration. Raises ConfigError for a setting that is no duration."""
+    """Return the walproposer's configuration. Raises ConfigError for a setting that is no duration."""
     timeouts: dict[str, int] = {}
     for setting, key in _TIMEOUTS.items():
         value = spec.setting(setting)
@@ -70,7 +70,7 @@ class ProposerProgram:
     """
 
     def __init__(self, command: Sequence[str] = ()) -> None:
-        """``command``: another program than the one of this installation."""
+        """Fork the walproposer if it is loaded. ``command`` names another program than that of this installation."""
         self._command = [*command] or [sys.executable, "-m", _MODULE]
         self._forked = None if command or _MODULE not in sys.modules else self._popen(self._wait_and_run)
 
@@ -207,7 +207,10 @@ class ProposerChild:
         _write_line(self._process, command)
 
     async def ready(self) -> Lsn:
-        """The end of committed WAL, when this process has won the election and a quorum has it. Raises ProposerFailed."""
+        """Wait until the walproposer is elected and a quorum has its WAL, and return the end of committed WAL.
+
+        Raises ProposerFailed.
+        """
         lsn = await asyncio.shield(self._ready)
         if lsn == 0:
             raise ProposerFailed("the safekeepers have no WAL of this timeline: create the timeline first")

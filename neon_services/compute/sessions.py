@@ -49,7 +49,7 @@ class Server:
     superuser: str = SUPERUSER  #: another one only in data of an outside Postgres that no compute has written to
 
     async def connect(self, database: str = "postgres") -> Session:
-        """A session in autocommit mode."""
+        """Open a superuser session in autocommit mode."""
         session = await psycopg.AsyncConnection.connect(
             host=self.socket_directory,
             port=self.port,
@@ -73,7 +73,7 @@ class Server:
 
     @contextlib.asynccontextmanager
     async def inside(self, session: Session, database: str) -> AsyncIterator[Session]:
-        """A session in another database, also in one whose owner has closed it for connections."""
+        """Open a session in another database, even in one whose owner has closed it for connections."""
         is_closed = await exists(session, "FROM pg_database WHERE datname = %s AND NOT datallowconn", database)
         if is_closed:
             await execute(session, "ALTER DATABASE {} ALLOW_CONNECTIONS true", database)
@@ -93,10 +93,10 @@ async def execute(session: Session, statement: str, *parts: str | sql.Composable
 
 
 async def column(session: Session, query: str, *parameters: str | Sequence[str]) -> list[Any]:
-    """The first column of a query's rows."""
+    """Return the first column of a query's rows."""
     return [row[0] for row in await (await session.execute(query, parameters or None)).fetchall()]  # type: ignore[arg-type]
 
 
 async def exists(session: Session, rest_of_query: str, *parameters: str) -> bool:
-    """Whether ``SELECT rest_of_query`` has a row."""
+    """Return whether ``SELECT rest_of_query`` has a row."""
     return bool(await column(session, f"SELECT true {rest_of_query} LIMIT 1", *parameters))

@@ -83,7 +83,7 @@ class ComputeSpec:
         return self.is_replica or self.static_lsn is not None
 
     def setting(self, name: str) -> str | None:
-        """The value of a setting of the specification; the last one counts."""
+        """Return the value of a setting of the specification; the last one counts."""
         return next((option.value for option in reversed(self.settings) if option.name == name), None)
 
 
@@ -118,7 +118,7 @@ def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
     settings = {option.name: option.value for option in given.cluster.settings}
 
     def field(name: str) -> str:
-        """A field of the spec, or the setting that older specs have instead."""
+        """Return a field of the spec, or the setting that older specs have instead."""
         value = getattr(given, name)
         if found := settings.get(f"neon.{name}") if value is None else value:
             return found

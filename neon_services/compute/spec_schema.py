@@ -14,7 +14,7 @@ _ACTIONS = ("delete_db", "rename_db", "delete_role", "rename_role")
 
 
 class SettingText(str):
-    """A scalar as postgresql.conf writes it."""
+    """A scalar value as postgresql.conf writes it."""
 
     @classmethod
     def parse(cls, value: Any) -> Self:

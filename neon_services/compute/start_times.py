@@ -24,7 +24,7 @@ class StartTimes:
     adopted: bool = False  #: it runs on parked files
 
     def describe(self) -> dict[str, int]:
-        """Neon's fields; those of what does not exist here are 0."""
+        """Return the times in upstream Neon's fields. Those of steps that do not exist here are 0."""
         return {
             "wait_for_spec_ms": 0,
             "sync_sk_check_ms": 0,

@@ -56,7 +56,7 @@ class ComputeStatus:
         self.error = error
 
     def describe(self, tenant: str, timeline: str) -> dict[str, str | None]:
-        """The body of ``GET /status``."""
+        """Return the body of ``GET /status``."""
         return {
             "start_time": self.start_time.isoformat().replace("+00:00", "Z"),
             "tenant": tenant,

@@ -128,20 +128,23 @@ class Agent:
         return {endpoint.id: problem for endpoint in endpoints if (problem := endpoint.problem())}
 
     def usage(self, changed_within_s: int | None = None, after: str | None = None) -> HostUsage:
-        """Asks no compute. With ``after``, the meters are one page of those with higher IDs."""
+        """Return the host's usage without asking any compute.
+
+        With ``after``, the meters are one page of those with higher IDs.
+        """
         disk, since = shutil.disk_usage(self._directory), 0 if changed_within_s is None else time.time() - changed_within_s
         ids = [i for i, meter in self._metering.meters.items() if meter.changed_at > since]
         page = ids if after is None else sorted(i for i in ids if i > after)[:METERS_PER_PAGE]
         return HostUsage({i: self._metering.meters[i] for i in page}, Disk(disk.free, disk.total))
 
     async def samples(self, endpoint_id: str, hours: int = 1) -> Samples:
-        """An endpoint's metrics; none if it has not run here."""
+        """Return an endpoint's samples, which are empty if it has not run on this host."""
         if hours > 1 and ENDPOINT_ID.fullmatch(endpoint_id):
             return await self._metering.history(endpoint_id, time.time() - hours * 3600)
         return self._metering.samples(endpoint_id, time.time())
 
     async def log_page(self, endpoint_id: str, limit: int, cursor: str) -> LogPage:
-        """Part of an endpoint's log; empty if it has not run here."""
+        """Return a page of an endpoint's log, which is empty if it has not run on this host."""
         if not ENDPOINT_ID.fullmatch(endpoint_id):
             return LogPage([])
         return await asyncio.to_thread(read_page, self._directory / f"{endpoint_id}.log", limit, cursor)
@@ -159,7 +162,7 @@ class Agent:
 
     @contextlib.contextmanager
     def _use(self, endpoint_id: str, kind: type[Endpoint] = Endpoint) -> Iterator[Endpoint]:
-        """The endpoint, made if need be; forgotten afterwards when nothing has come of it."""
+        """Yield the endpoint, creating it if needed. It is dropped afterwards if nothing has come of it."""
         if not ENDPOINT_ID.fullmatch(endpoint_id):
             raise ApiError(400, f"{endpoint_id!r} is not the id of an endpoint: it may have a-z, 0-9 and -, at most 40 of them")
         endpoint = self._endpoints.get(endpoint_id)
@@ -196,7 +199,7 @@ class Agent:
                 raise
 
     async def _make_room_for_past(self, new: Endpoint, tenant: str) -> None:
-        """A client starts one of these before it has logged in, so they are few. Raises ApiError."""
+        """Limit the computes at a fixed LSN, because a client starts one before it has logged in. Raises ApiError."""
         if len(self._place.left_ports.now()) >= PAST_PORTS_MAX:
             raise ApiError(422, "too many moments of the past were read on this compute host within an hour: create a branch")
         others = [e for e in self._endpoints.values() if e is not new and e.file and e.file.wanted.past_of == tenant]
@@ -212,7 +215,10 @@ class Agent:
         return shutil.disk_usage(self._directory).free < _START_BYTES
 
     def _stays_full(self) -> bool:
-        """Services free a little space when the disk is full, and take it again, which does not end the fault."""
+        """Return whether the disk counts as full, with hysteresis.
+
+        Services free a little space when the disk is full and take it again, which does not end the fault.
+        """
         self._was_full = shutil.disk_usage(self._directory).free < _START_BYTES * (2 if self._was_full else 1)
         return self._was_full
 
@@ -222,19 +228,19 @@ class Agent:
         return self._known(endpoint_id).describe() | {"warning": warning}  # raises if another request has deleted it
 
     async def fence(self, endpoint_id: str, version: int) -> None:
-        """See ``Endpoint.fence``. Its first start may still be on its way."""
+        """Fence an endpoint (``Endpoint.fence``), even one whose first start request is still on its way."""
         with self._use(endpoint_id) as endpoint:
             await endpoint.fence(version)
 
     async def upgrade(self, job_id: str, wanted: Wanted, pg_version: int) -> None:
-        """See ``Upgrade.run``."""
+        """Run a major upgrade job (``Upgrade.run``)."""
         with self._use(job_id, Upgrade) as job:
             if not isinstance(job, Upgrade) or wanted.past_of is None:
                 raise ApiError(400, "an upgrade needs a fixed LSN, and an id that no endpoint has")
             await job.run(wanted, pg_version)
 
     async def copy(self, job_id: str, wanted: Wanted) -> str | None:
-        """See ``Upgrade.copy``."""
+        """Run the job that fills a schema-only or masked branch (``Upgrade.copy``)."""
         with self._use(job_id, Upgrade) as job:
             if not isinstance(job, Upgrade) or not wanted.is_copy:
                 raise ApiError(400, "a copy needs spec.copy, and an id that no endpoint has")
@@ -250,19 +256,19 @@ class Agent:
             return await job.follow(wanted, request)
 
     async def schema(self, endpoint_id: str, database: str) -> str:
-        """The schema of a database of a running endpoint."""
+        """Return the schema of a database of a running endpoint."""
         return await self._known(endpoint_id).schema(database)
 
     async def collations(self, endpoint_id: str, refreshed: str) -> CollationReport:
-        """The collation mismatches of a running endpoint."""
+        """Return the collation mismatches of a running endpoint."""
         return await self._known(endpoint_id).collations(refreshed)
 
     def stale_indexes(self) -> dict[str, str]:
-        """The indexes to rebuild, of the endpoints that have some."""
+        """Return the indexes to rebuild, of the endpoints that have some."""
         return {i: endpoint.stale_indexes for i, endpoint in self._endpoints.items() if endpoint.stale_indexes}
 
     async def start_pooler(self, endpoint_id: str) -> int:
-        """The port of a running endpoint's PgBouncer."""
+        """Start a running endpoint's PgBouncer, and return its port."""
         return await self._known(endpoint_id).start_pooler()
 
     async def checkpoint(self, endpoint_id: str) -> None:
@@ -270,11 +276,11 @@ class Agent:
         await self._known(endpoint_id).checkpoint()
 
     async def verifier(self, endpoint_id: str, role: str) -> str:
-        """A role's verifier in a running endpoint."""
+        """Return a role's verifier in a running endpoint."""
         return await self._known(endpoint_id).verifier(role)
 
     def running(self) -> dict[str, Any]:
-        """The ports of the endpoints that serve clients, the standbys, and the causes of problems. Asks no compute."""
+        """Return the ports of the serving endpoints, the standbys, and the causes of problems, without asking any compute."""
         endpoints = filter(None, map(self._endpoints.get, self._place.running))
         files = {endpoint.id: endpoint.file for endpoint in endpoints if endpoint.serves and endpoint.file is not None}
         return {

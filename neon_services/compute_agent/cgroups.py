@@ -40,7 +40,7 @@ _KILL_TIMEOUT_MS = 5000
 
 
 def limits(compute_units: float) -> dict[str, str]:
-    """The content of a control group's files, by controller and name."""
+    """Return the content of the control group's files that limit an endpoint, by file name."""
     return {
         "cpu.max": f"{int(compute_units * _PERIOD_US)} {_PERIOD_US}",
         "memory.max": str(int(compute_units * UNIT_MEMORY_BYTES)),
@@ -58,7 +58,7 @@ def guarantees(reserved_units: float) -> dict[str, str]:
 
 
 def delegated_group(membership: str, mount: Path = Path("/sys/fs/cgroup")) -> Path:
-    """The unit's control group, by /proc/self/cgroup. Raises ConfigError when it is not ours to divide."""
+    """Return the unit's control group, by /proc/self/cgroup. Raises ConfigError when it is not ours to divide."""
     path = next((line[3:] for line in membership.splitlines() if line.startswith("0::/")), None)
     if path is None:
         raise ConfigError("--launcher systemd: this system has no unified control groups (cgroup v2)")
@@ -103,7 +103,10 @@ class CgroupLauncher:
         self._template.prepare()
 
     def _try_sandbox(self) -> None:
-        """An agent that started without would be given endpoints, and could run none. In memory, for the disk may be full."""
+        """Check that the sandbox works, or the agent would be given endpoints and could run none.
+
+        The check uses memory, because the disk may be full.
+        """
         try:
             with tempfile.TemporaryDirectory(dir="/dev/shm") as scratch:
                 Directory(Path(scratch, OWN)).make(sandbox.FIRST_UID)
@@ -145,7 +148,7 @@ class CgroupLauncher:
         return sandbox.FIRST_UID + port
 
     def wrapper(self, directory: Path) -> list[str]:
-        """The sandbox, as a program."""
+        """Return the command prefix that runs a program in the endpoint's sandbox."""
         return [sys.executable, "-m", sandbox.__name__, str(directory), str(self._top / directory.name)]
 
     def has(self, endpoint_id: str, pid: int) -> bool:

@@ -153,7 +153,7 @@ class Compute:
             self._ready.set_result(problem)
 
     def watch(self, pid: int) -> None:
-        """This is compute_ctl's process. Raises ComputeFailed when it has ended."""
+        """Begin to watch compute_ctl's process. Raises ComputeFailed if it has ended."""
         try:
             self._process = WatchedProcess(pid)
         except ProcessLookupError:
@@ -226,7 +226,7 @@ class Compute:
 
     @property
     def has_served(self) -> bool:
-        """Whether its Postgres was found. Only then is ``started_at`` the same for every agent."""
+        """Return whether the compute's Postgres was found. Only then is ``started_at`` the same for every agent."""
         return self._postmaster is not None
 
     @property
@@ -303,14 +303,14 @@ class Compute:
             raise ComputeFailed(f"compute_ctl has made no checkpoint: status {status}")
 
     async def start_pooler(self) -> bool:
-        """Whether its PgBouncer runs now. Raises ComputeFailed."""
+        """Start the compute's PgBouncer, and return whether it runs. Raises ComputeFailed."""
         status, _ = await self._exchange("POST", "/pooler", None, _FIND_TIMEOUT_S)
         if status not in (200, 501):
             raise ComputeFailed(f"compute_ctl cannot start the pooler now: status {status}")
         return status == 200
 
     async def verifier(self, role: str) -> str:
-        """See ``compute/node/pooler.py``. Raises ComputeFailed."""
+        """Fetch a role's password verifier (``compute/node/pooler.py``). Raises ComputeFailed."""
         status, content = await self._exchange("GET", f"/verifier?role={quote(role, safe='')}", None, _FIND_TIMEOUT_S)
         try:
             return msgspec.json.decode(content, type=dict[str, str])["verifier"]
@@ -318,7 +318,7 @@ class Compute:
             raise ComputeFailed(f"compute_ctl cannot read the roles now: status {status}") from None
 
     async def collations(self, refreshed: str) -> CollationReport:
-        """See ``compute/catalog/collations.py``. Raises ApiError, ComputeFailed."""
+        """Fetch the collation mismatches (``compute/catalog/collations.py``). Raises ApiError, ComputeFailed."""
         path = f"/collations?refresh={quote(refreshed, safe='')}"
         status, content = await self._exchange("POST", path, None, 2 * CHECK_TIMEOUT_S + REQUEST_TIMEOUT_S, REPORT_BYTES_MAX)
         try:
@@ -331,7 +331,7 @@ class Compute:
         return report
 
     async def follow(self, request: dict[str, Any]) -> Report:
-        """See ``protocols/follow.py``. Raises ComputeFailed."""
+        """Send an order to the follower, and return its report (``protocols/follow.py``). Raises ComputeFailed."""
         status, content = await self._exchange(
             "POST", "/follow", json.dumps(request), 2 * REQUEST_TIMEOUT_S, follow.REPORT_BYTES_MAX
         )

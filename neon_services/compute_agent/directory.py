@@ -29,7 +29,7 @@ class Directory:
 
     @property
     def owner(self) -> int:
-        """The user of the compute."""
+        """Return the UID of the compute's user."""
         return self.path.stat().st_uid
 
     def make(self, owner: int) -> None:
@@ -48,7 +48,7 @@ class Directory:
 
     @contextlib.contextmanager
     def pinned(self, name: str, kind: int) -> Iterator[str]:
-        """A path that stays with the compute's own file of this name and kind (``stat.S_IF...``). Raises OSError."""
+        """Yield a path that stays with the compute's own file of this name and kind (``stat.S_IF...``). Raises OSError."""
         descriptor = os.open(self.path / name, os.O_PATH | os.O_NOFOLLOW)
         try:
             found = os.fstat(descriptor)
@@ -59,7 +59,7 @@ class Directory:
             os.close(descriptor)
 
     def open(self, name: str) -> BinaryIO:
-        """A file of the compute, which may have any size. Raises OSError."""
+        """Open a file of the compute, which may have any size. Raises OSError."""
         with self.pinned(name, stat.S_IFREG) as path:
             return open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb")  # a lease on the file would make us wait
 

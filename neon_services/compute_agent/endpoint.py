@@ -82,7 +82,7 @@ class _Change(Enum):
 
 
 def _change_for(wanted: Wanted, running: EndpointFile) -> _Change:
-    """The first that applies."""
+    """Return the first change that applies to a running compute for this request."""
     if wanted.reverts_failover(running.wanted):
         return _Change.REFUSE
     if wanted.promotes(running.wanted):
@@ -196,7 +196,7 @@ class Endpoint:
             await self._stop()
 
     async def start_pooler(self) -> int:
-        """The port of its PgBouncer. Raises ApiError, ComputeFailed."""
+        """Start the endpoint's PgBouncer, and return its port. Raises ApiError, ComputeFailed."""
         compute, file = self._serving()
         if not await compute.start_pooler():
             raise ApiError(501, f"endpoint {self.id} has no pooler")
@@ -211,7 +211,7 @@ class Endpoint:
         return await self._serving()[0].verifier(role)
 
     async def collations(self, refreshed: str) -> CollationReport:
-        """The collation mismatches, after a refresh of the named database's versions. Raises ApiError, ComputeFailed."""
+        """Return the collation mismatches, after a refresh of the named database's versions. Raises ApiError, ComputeFailed."""
         return await self._serving()[0].collations(refreshed)
 
     async def follow(self, wanted: Wanted, request: dict[str, Any]) -> Report:
@@ -240,7 +240,7 @@ class Endpoint:
         return _State.SERVING if self._compute.serves else _State.ENDING
 
     async def schema(self, database: str) -> str:
-        """The schema of a database. Raises ApiError."""
+        """Return the schema of a database. Raises ApiError."""
         async with self._dumping:
             _, file = self._serving()
             program = self._place.settings.pg_distrib_dir / str(file.wanted.pg_version) / "bin" / "pg_dump"
@@ -256,7 +256,7 @@ class Endpoint:
             self._forget()
 
     async def close(self, *, stop: bool) -> None:
-        """The agent ends, and the compute with it, or not."""
+        """Release the endpoint when the agent ends. With ``stop``, its compute is stopped too."""
         async with self._lock:
             if stop:
                 await self._stop()
@@ -312,7 +312,7 @@ class Endpoint:
                 metering.add_sample(self.id, reading)
 
     def describe(self) -> dict[str, Any]:
-        """The endpoint as the API shows it."""
+        """Return the endpoint as the API shows it."""
         compute = self._compute
         active = compute is not None and compute.serves
         assert self.file is not None
@@ -350,12 +350,14 @@ class Endpoint:
         return trouble or self._finding.problem
 
     def kill_if_hung(self) -> None:
-        """See ``Compute.kill_if_hung``."""
         if self._compute is not None:
             self._compute.kill_if_hung()
 
     def _abort_stuck_start(self) -> None:
-        """The endpoint has left this host. If its start here could go on one day, it would fence the new primary."""
+        """Abort a stuck start of an endpoint that has left this host.
+
+        If the start went on one day, it would fence the new primary.
+        """
         if self._starting is not None and self.problem() not in (None, self._finding.problem):
             self._starting.abort()
 
@@ -382,7 +384,7 @@ class Endpoint:
             raise ApiError(423, f"the branch of endpoint {self.id} was to be upgraded since this request was made")
 
     def _repeat_failure(self, wanted: Wanted, *, since: float) -> None:
-        """Requests that queued behind a failed start of the same configuration share its error."""
+        """Raise the error of a failed start again for the requests with the same configuration that queued behind it."""
         failure = self._failure
         if failure is not None and failure.at >= since and failure.wanted == wanted:
             raise failure.error

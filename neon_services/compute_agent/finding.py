@@ -21,7 +21,7 @@ class Finding:
         return Problem(Cause.VERIFICATION, f"{self._text}: {advice}", blocks_clients=False) if self._text else None
 
     def note(self, text: str) -> None:
-        """The first report stays until an empty one ends it."""
+        """Record a report. The first report stays until an empty one ends it."""
         if bool(text) != bool(self._text):
             self._text = text
             try:

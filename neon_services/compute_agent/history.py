@@ -92,7 +92,10 @@ class HistoryJobs:
                 del self._entries[oldest := next(iter(sizes))], sizes[oldest]
 
     async def status(self, job_id: str, owner: str, *, cancels: bool = False) -> bytes:
-        """JSON, after a short wait for the end. The control plane validates the report. Raises ApiError."""
+        """Wait briefly for the job's end, and return its status as JSON.
+
+        The control plane validates the report. Raises ApiError.
+        """
         if (entry := self._entries.get(job_id)) is None or entry.owner != owner or entry.task is None:
             raise ApiError(404, "this history job is unknown, or its result has expired: ask again")
         if cancels and entry.job is not None and not entry.ended_at:

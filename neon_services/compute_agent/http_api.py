@@ -53,7 +53,10 @@ def _authorize(keys: KeyRing, agent_id: str) -> Any:
 
 
 def _refuse_if_late(body: dict[str, Any]) -> None:
-    """The work may have failed over meanwhile, and a start here would fence its successor."""
+    """Raise ApiError for a request that took too long to arrive.
+
+    The work may have failed over meanwhile, and a start here would fence its successor.
+    """
     if isinstance(sent_at := body.get("sent_at"), float) and time.monotonic() > sent_at + _LATE_S:
         raise ApiError(408, f"the request took more than {_LATE_S:g} s to arrive: send it again")
 
@@ -77,7 +80,7 @@ class HttpApi:
         self._pg_distrib_dir = pg_distrib_dir
 
     def application(self, keys: KeyRing | None) -> web.Application:
-        """The aiohttp application. Without keys nobody is asked for a token."""
+        """Build the aiohttp application. Without ``keys``, requests are not authenticated."""
         application = make_application(max_body_bytes=SPEC_MAX_BYTES)
         if keys is not None:
             application.middlewares.append(_authorize(keys, self._id))

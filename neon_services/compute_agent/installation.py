@@ -59,7 +59,7 @@ def _check_needs_of_computes(values: dict[str, str], libraries: list[str]) -> No
 
 
 class Installation:
-    """The majors below one directory."""
+    """The Postgres majors that are installed below one directory."""
 
     def __init__(self, pg_distrib_dir: Path, scratch: Path) -> None:
         self._pg_distrib_dir = pg_distrib_dir
@@ -68,7 +68,7 @@ class Installation:
         self._lock = asyncio.Lock()
 
     async def libraries(self, major: int) -> dict[str, str]:
-        """The version of each library: that of its extension, else the major. Raises ApiError."""
+        """Return the version of each library: that of its extension, else the major. Raises ApiError."""
         output = (await asyncio.to_thread(self._run, major, "pg_config", ["--pkglibdir", "--sharedir"])).stdout
         libraries, shared = map(Path, output.splitlines())
         found = {path.stem: str(major) for path in libraries.glob("*.so")}
@@ -78,7 +78,10 @@ class Installation:
         return found
 
     async def check(self, major: int, wish: SettingsToCheck) -> list[str]:
-        """The names of all settings that change only with a restart. Raises ApiError 422 with Postgres's reason."""
+        """Check the settings with Postgres, and return the names of all that change only with a restart.
+
+        Raises ApiError 422 with Postgres's reason.
+        """
         for name, value in wish.settings.items():
             if not re.fullmatch(r"[A-Za-z_][\w.]*", name, re.ASCII) or re.search(r"[\0\r\n]", value):
                 raise ApiError(422, f"the setting {name[:80]!r} has an invalid name, or a line break in its value")

@@ -13,7 +13,7 @@ class Launcher(Protocol):
     """Starts compute_ctl. What it has started is found again by compute_ctl's own pid file."""
 
     def computes_end(self) -> bool:
-        """Asked when the agent ends: whether computes do, too. Else the next agent finds them running."""
+        """Return whether the computes end together with the ending agent. Otherwise the next agent finds them running."""
         ...
 
     async def launch(self, start: Start) -> int:
@@ -37,7 +37,7 @@ class Launcher(Protocol):
         ...
 
     def has(self, endpoint_id: str, pid: int) -> bool:
-        """Whether a process that the endpoint names as its own may be taken for that."""
+        """Return whether a process that the endpoint names as its own may be trusted to belong to it."""
         ...
 
     def endpoints(self) -> set[str]:
@@ -52,7 +52,7 @@ class Launcher(Protocol):
         ...
 
     def close(self) -> None:
-        """The agent ends."""
+        """Release the launcher's resources when the agent ends."""
         ...
 
 
@@ -79,7 +79,7 @@ class ProcessLauncher:
         return of_process_tree(pid)
 
     def user(self, port: int) -> int:
-        """The agent's."""
+        """Return the agent's own UID."""
         return os.geteuid()
 
     def wrapper(self, directory: Path) -> list[str]:

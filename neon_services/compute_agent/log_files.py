@@ -74,7 +74,10 @@ def relay(source: int, path: Path, journal: int | None) -> None:
 
 
 def _read(path: Path) -> tuple[str, int, bytes]:
-    """The file's name in cursors, an offset, and the content from there. Earlier releases wrote files of any size."""
+    """Return the file's name in cursors, an offset, and the content from there.
+
+    Earlier releases wrote files of any size.
+    """
     try:
         with open(_open(path, os.O_RDONLY), "rb") as file:
             name, most = f"{zlib.crc32(file.readline(128)):08x}", FILE_BYTES + _CHUNK_BYTES
@@ -86,7 +89,7 @@ def _read(path: Path) -> tuple[str, int, bytes]:
 
 
 def read_page(path: Path, limit: int, cursor: str = "") -> LogPage:
-    """The newest lines before the cursor; none if they were rotated away. Raises ApiError."""
+    """Return the newest lines before the cursor; none if they were rotated away. Raises ApiError."""
     if cursor and not re.match(LOG_CURSOR, cursor):
         raise ApiError(400, f"{cursor!r} is not a cursor: use that of the previous page")
     wanted, _, position = cursor.partition("-")

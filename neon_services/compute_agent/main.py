@@ -37,7 +37,6 @@ _LAUNCHERS: dict[str, type[Launcher]] = {"process": ProcessLauncher, "systemd": 
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """The options."""
     parser = argparse.ArgumentParser("compute_agent", description=__doc__.splitlines()[0], allow_abbrev=False)
     parser.add_argument("--id", required=True, help="name of this host in the cluster, such as compute1")
     parser.add_argument(
@@ -167,7 +166,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Entry point. Exit codes: 0 after a stop signal, 2 for wrong options, 1 for anything else."""
+    """Run the agent. The exit code is 0 after a stop signal, 2 for wrong options, and 1 for anything else."""
     arguments = make_parser().parse_args(argv)
     configure_logging(arguments.log_format)
     return run_service(lambda: _serve(arguments))

@@ -124,7 +124,7 @@ class Metering:
         return Samples(INTERVAL_S, [sample for sample in kept if sample.time > now - WINDOW_S])
 
     async def history(self, endpoint_id: str, since: float) -> Samples:
-        """The saved samples, merged into longer intervals. Raises OSError."""
+        """Return the saved samples, merged into longer intervals. Raises OSError."""
         async with self._saving:
             return Samples(SLOT_S, await asyncio.to_thread(self._history.read, endpoint_id, since))
 

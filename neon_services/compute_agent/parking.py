@@ -95,7 +95,7 @@ class Parking:
                 await self._sync()
 
     async def _sync(self) -> None:
-        """Files that are on the disk have no write left that could fail unnoticed."""
+        """Sync the parked files. Files that are on the disk have no write left that could fail unnoticed."""
         waiting, self._unsynced = self._unsynced, {}
         if problem := await self._writeback.sync():
             log.error("writeback failed on the file system of %s: %s. Check the disk of this host", self._workdir, problem)

@@ -45,7 +45,7 @@ class Place:
         return self.settings.units - sum(units for endpoint_id, units in self.reserved.items() if endpoint_id != but)
 
     def choose_port(self, endpoint_id: str, before: int | None) -> int:
-        """The endpoint's first port: the one of before, if that is free. Raises ApiError, OSError."""
+        """Choose the endpoint's first port, which is its previous one if that is free. Raises ApiError, OSError."""
         while True:
             taken = {port for port in self.taken_ports() | self.left_ports.now() if port != before}
             for port in port_candidates(endpoint_id, self.first_port, before, taken):
@@ -56,7 +56,7 @@ class Place:
 
 
 def _is_free(host: str, port: int) -> bool:
-    """Whether a server could listen there now. Raises OSError."""
+    """Return whether a server could listen there now. Raises OSError."""
     family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # closed connections do not count

@@ -21,7 +21,7 @@ def name_process(name: str) -> None:
 
 
 def is_locked(file: BinaryIO) -> bool:
-    """Whether a process holds the lock of a pid file (``ground/process.py``)."""
+    """Return whether a process holds the lock of a pid file (``ground/process.py``)."""
     try:
         fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -33,7 +33,7 @@ class NotifySocket:
     """The receiving end of ``NOTIFY_SOCKET``. ``on_message`` gets the variables of each message."""
 
     def __init__(self, path: Path, sender: int, on_message: Callable[[dict[str, str]], None]) -> None:
-        """``sender``: the user that may send. Raises OSError."""
+        """Bind the socket, to which only the user ``sender`` may send. Raises OSError."""
         path.unlink(missing_ok=True)
         self._on_message = on_message
         self._pause: asyncio.TimerHandle | None = None

@@ -22,7 +22,7 @@ def _sum_of(path: Path, *names: str) -> int:
 
 
 def of_cgroup(group: Path) -> Resources:
-    """``cpu.stat`` exists even without the CPU controller. Raises OSError."""
+    """Read a control group's CPU time and memory. ``cpu.stat`` exists even without the CPU controller. Raises OSError."""
     memory = group / "memory.stat"
     cpu_s = _sum_of(group / "cpu.stat", "usage_usec") / 1e6
     return Resources(cpu_s, _sum_of(memory, "anon", "shmem") if memory.exists() else None)

@@ -34,7 +34,7 @@ class RestingPorts:
             sync_directory(self._directory)
 
     def now(self) -> set[int]:
-        """The ports that no endpoint may take."""
+        """Return the ports that no endpoint may take."""
         for port in [port for port, left_at in self._left_at.items() if time.monotonic() >= left_at + REST_S]:
             del self._left_at[port]
             if self._directory is not None:

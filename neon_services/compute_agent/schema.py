@@ -41,5 +41,5 @@ async def dump_schema(pg_dump: list[str], socket_directory: Path, port: int, dat
 
 
 def _quoted(text: str) -> str:
-    """A value for libpq: a name must not be taken for a connection string."""
+    """Escape a value for libpq, so that a name is not taken for a connection string."""
     return text.replace("\\", "\\\\").replace("'", "\\'")

@@ -24,7 +24,7 @@ class Machine:
 
     @classmethod
     def this(cls) -> "Machine":
-        """The one that the agent runs on."""
+        """Return the machine that the agent runs on."""
         return cls(usable_cores(), os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
 
     @property
@@ -68,7 +68,7 @@ class Machine:
 
 
 def outgrows(start_settings: dict[str, str], max_units: float) -> bool:
-    """Whether a server that started with these has too little memory beside its shared buffers under this limit."""
+    """Return whether a server that started with these has too little memory beside its shared buffers under this limit."""
     shared_mb = int(start_settings.get("shared_buffers", "0").removesuffix("MB"))
     return shared_mb > max(SHARED_BUFFERS_MB[0], max_units * _UNIT_MB / 2)
 

@@ -51,7 +51,7 @@ class Start:
 
 
 class Template:
-    """The agent's side."""
+    """The agent's handle of the template process."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -166,7 +166,7 @@ def _run(start: Start, parent: int, log: int, main: Callable[[], int]) -> None:
 
 
 def main() -> int:
-    """The process."""
+    """Run the template process."""
     program = importlib.import_module(COMPUTE_CTL)
     for name in (WALPROPOSER, *_IMPORTED_ON_FIRST_USE):
         importlib.import_module(name)

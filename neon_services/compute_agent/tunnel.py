@@ -15,7 +15,7 @@ _CHUNK_BYTES = 1 << 18
 
 @asynccontextmanager
 async def tunnel(path: Path, owner: int, host: str, port: int) -> AsyncIterator[None]:
-    """A Unix socket for the user ``owner``, whose first connection leads to the port. Raises OSError."""
+    """Provide a Unix socket for the user ``owner``, whose first connection is forwarded to the port. Raises OSError."""
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(path))
         os.lchown(path, owner, -1)

@@ -71,6 +71,6 @@ class Upgrade(Endpoint):
         await super().delete()
 
     async def close(self, *, stop: bool) -> None:
-        """The next agent could report its outcome to no control plane."""
+        """Interrupt the job when the agent ends, because the next agent could report its outcome to no control plane."""
         self._interrupt()
         await super().close(stop=stop)

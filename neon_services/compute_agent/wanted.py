@@ -72,7 +72,7 @@ class Wanted:
 
     @property
     def is_standby(self) -> bool:
-        """Whether the endpoint's primary is on another host."""
+        """Return whether the endpoint's primary is on another host."""
         return self.config["spec"].get("standby") is True
 
     @property
@@ -93,7 +93,7 @@ class Wanted:
         return self.is_standby != running.is_standby and self._number("moves") < running._number("moves")
 
     def follows_move(self, other: "Wanted") -> bool:
-        """Whether the endpoint has changed its host since the other request."""
+        """Return whether the endpoint has changed its host since the other request."""
         return self._number("moves") > other._number("moves")
 
     @property
@@ -102,14 +102,14 @@ class Wanted:
         return None if self.suspend_timeout_s == NEVER else self.suspend_timeout_s or DEFAULT_SUSPEND_TIMEOUT_S
 
     def needs_restart(self, running: "Wanted") -> bool:
-        """Whether a compute with the other configuration has to end for this one."""
+        """Return whether a compute with the other configuration has to end for this one."""
         ours, theirs = self.config["spec"], running.config["spec"]
         if self._number("restart_version") > running._number("restart_version"):
             return True
         return self.pg_version != running.pg_version or any(ours.get(name) != theirs.get(name) for name in _FIXED_FIELDS)
 
     def is_outdated(self, running: "Wanted") -> bool:
-        """Whether the compute has other safekeepers or settings by now, which this control plane has not read yet."""
+        """Return whether the compute has other safekeepers or settings by now, which this control plane has not read yet."""
         return any(self._number(name) < running._number(name) for name in ("safekeepers_generation", "configuration_version"))
 
     @property
@@ -200,7 +200,10 @@ class EndpointFile:
     release: str = ""  #: of the agent that started it
 
     def text(self, host: HostSettings, directory: Path) -> str:
-        """compute_ctl's configuration, with this host's settings: its own win over the request's, those of the size do not."""
+        """Return compute_ctl's configuration with this host's settings.
+
+        The host's own override the request's, but those derived from the size do not.
+        """
         spec = self.wanted.config["spec"]
         cluster = spec.get("cluster") or {}
         local = {

@@ -28,7 +28,7 @@ class Stillness:
 
 
 def read_proc(pid: int, name: str) -> str:
-    """A file of the process; empty if it has ended, or the kernel does not show it."""
+    """Return a process's file in /proc, or "" if the process has ended or the kernel does not show the file."""
     try:
         return Path(f"/proc/{pid}/{name}").read_text(errors="replace")
     except OSError:

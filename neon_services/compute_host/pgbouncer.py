@@ -17,7 +17,7 @@ class NoPooler(NeonError):
 
 
 def find_pgbouncer() -> str:
-    """The path of a PgBouncer that is new enough. Raises NoPooler."""
+    """Return the path of a PgBouncer that is new enough. Raises NoPooler."""
     path = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
     needed = f"pooling needs PgBouncer {OLDEST[0]}.{OLDEST[1]} or later, as in Debian 13"
     if path is None:

@@ -12,7 +12,7 @@ _REASON_MAX = 1000
 
 
 def complaints(log: str) -> str:
-    """The errors and warnings of a log with their details, in one line; "" when there are none."""
+    """Return the errors and warnings of a log with their details, in one line, or "" when there are none."""
     found: list[str] = []
     follows = False
     for match in filter(None, map(_LINE.search, log.splitlines())):

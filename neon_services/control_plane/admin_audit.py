@@ -13,7 +13,7 @@ _STATUSES = {"succeeded": 200, "refused": 400, "failed": 500}
 
 
 def event_of(command: Command, event_id: int, state: State) -> Event:
-    """A command that names one project is among that project's events."""
+    """Build the audit event of a neon-admin command. A command that names one project is among that project's events."""
     name = command.project.partition("/")[0]
     found = [i for i, one in state.peek() if name in (i, one.name, one.tenant) or name in one.timelines] if name else []
     return Event(
@@ -33,8 +33,6 @@ def event_of(command: Command, event_id: int, state: State) -> Event:
 
 
 class AdminAudit:
-    """The route."""
-
     def __init__(self, audit_log: AuditLog, control_log: ControlLog) -> None:
         self._audit_log, self._control_log = audit_log, control_log
 
@@ -42,7 +40,10 @@ class AdminAudit:
         return [web.post("/control/v1/audit", self.record)]
 
     async def record(self, request: web.Request) -> web.Response:
-        """The answer has what the report of the command's end must repeat, to replace that of its beginning."""
+        """Record a command.
+
+        The answer has what the report of the command's end must repeat, to replace the report of its beginning.
+        """
         try:
             command = msgspec.json.decode(await request.read(), type=Command)
         except msgspec.DecodeError as error:

@@ -165,7 +165,7 @@ class ImportApi:
         return {}
 
     async def verified_end(self, timeline: str, _: object) -> dict[str, str]:
-        """The LSN at which an export of a logical follower has a state of the source; "" for any other timeline."""
+        """Return the LSN at which an export of a logical follower has a state of the source, or "" for any other timeline."""
         for project_id, project in (await self._services.log.read()).peek():
             if (follow := project.follow) and follow.is_logical and follow.timeline == timeline and not follow.ended_at:
                 await catch_up(self._services, project_id, follow.branch, waits=True)

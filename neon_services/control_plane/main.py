@@ -91,7 +91,6 @@ def _names(text: str) -> tuple[str, ...]:
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """The command line."""
     parser = argparse.ArgumentParser("control_plane", description=__doc__, allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"control_plane {__version__}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
@@ -339,7 +338,6 @@ async def _make_key(arguments: argparse.Namespace) -> int:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """The console script."""
     arguments = make_parser().parse_args(argv)
     if arguments.command == "api-key":
         return run_service(lambda: _make_key(arguments))

@@ -66,7 +66,10 @@ class NodeApi:
             )
 
     async def _is_local_stranger(self, scope: Scope, url: str, compute_host: str | None) -> bool:
-        """Whether another neon-local has taken the port. On other hosts, a node with other keys may still use our bucket."""
+        """Return whether another neon-local has taken the port.
+
+        On other hosts, a node with other keys may still use our bucket.
+        """
         if urlsplit(url).hostname != "127.0.0.1":
             return False
         try:
@@ -101,7 +104,7 @@ class NodeApi:
         ]
 
     async def re_attach(self, request: web.Request) -> web.Response:
-        """A pageserver starts: its tenants, each with a generation made for this start."""
+        """Answer a starting pageserver with its tenants, each with a new generation for this start."""
         body = await read_json_object(request)
         node_id: int = require_field(body, "node_id", int)
         register, cores = optional_field(body, "register", dict), optional_field(body, "cores", int) or 0
@@ -141,7 +144,7 @@ class NodeApi:
         )
 
     async def register_pageserver(self, request: web.Request) -> web.Response:
-        """A new pageserver, or new addresses of a known one."""
+        """Register a new pageserver, or new addresses of a known one."""
         body = await read_json_object(request)
         await self._check_pageserver(body)
         await self._log.decide(f"register pageserver {body.get('node_id')}", lambda state: _register_pageserver(state, body))
@@ -159,7 +162,7 @@ class NodeApi:
         )
 
     async def register_safekeeper(self, request: web.Request) -> web.Response:
-        """A new safekeeper, or new addresses of a known one."""
+        """Register a new safekeeper, or new addresses of a known one."""
         body, node_id = await read_json_object(request), request.match_info["id"]
         if not node_id.isdecimal() or not int(node_id):
             raise ApiError(400, f"{node_id!r} is not a safekeeper id")
@@ -178,7 +181,10 @@ class NodeApi:
         return json_response(None)
 
     async def schedule_safekeeper(self, request: web.Request) -> web.Response:
-        """``{"scheduling_policy": "active" | "pause" | "decomissioned"}``: from one that is to go, timelines move away."""
+        """Set a safekeeper's ``{"scheduling_policy": "active" | "pause" | "decomissioned"}``.
+
+        Timelines move off a decommissioned safekeeper.
+        """
         policy = require_field(await read_json_object(request), "scheduling_policy", str)
         node_id, policies = request.match_info["id"], {"active": "active", "pause": "pause", "decomissioned": "draining"}
         if policy not in policies:
@@ -191,9 +197,9 @@ class NodeApi:
         return json_response(None)
 
     async def schedule_pageserver(self, request: web.Request) -> web.Response:
-        """``{"scheduling": "Active" | "Pause" | "Draining" | "PauseForRestart"}``: from one that drains, tenants move away.
+        """Set a pageserver's ``{"scheduling": "Active" | "Pause" | "Draining" | "PauseForRestart"}``.
 
-        From one that is to be restarted, too, and it gets tenants again as soon as it has been.
+        Tenants move off a pageserver that drains or is to be restarted. The latter gets tenants again once it has restarted.
         """
         scheduling = require_field(await read_json_object(request), "scheduling", str)
         node_id = request.match_info["id"]
@@ -209,7 +215,7 @@ class NodeApi:
         return json_response(None)
 
     async def migrate_tenant(self, request: web.Request) -> web.Response:
-        """``{"node_id": 2}``: put a tenant on another pageserver. Its computes go on."""
+        """Move a tenant to the pageserver ``{"node_id": 2}``. Its computes keep running."""
         tenant, node_id = request.match_info["tenant"], require_field(await read_json_object(request), "node_id", int)
 
         def move(state: State) -> None:
@@ -222,7 +228,7 @@ class NodeApi:
         return json_response(None, 202)
 
     async def migrate_safekeepers(self, request: web.Request) -> web.Response:
-        """``{"new_sk_set": [2, 3, 4]}``: give a timeline other safekeepers. Its computes go on."""
+        """Move a timeline to the safekeepers ``{"new_sk_set": [2, 3, 4]}``. Its computes keep running."""
         tenant, timeline_id = request.match_info["tenant"], request.match_info["timeline"]
         wanted = require_field(await read_json_object(request), "new_sk_set", list)
 
@@ -247,7 +253,7 @@ class NodeApi:
         return json_response([{"id": i} | msgspec.to_builtins(n) for i, n in (await self._log.read()).compute_hosts.items()])
 
     async def register_compute_host(self, request: web.Request) -> web.Response:
-        """``{"url": "http://HOST:3079", "pg_versions": [15], "cores": 8}``."""
+        """Register a compute host, given as ``{"url": "http://HOST:3079", "pg_versions": [15], "cores": 8}``."""
         node_id, node = request.match_info["id"], _convert(await read_json_object(request), ComputeHost)
         _check_cores(node.cores)
 
@@ -265,9 +271,9 @@ class NodeApi:
         return json_response(None)
 
     async def schedule_compute_host(self, request: web.Request) -> web.Response:
-        """``{"scheduling": "Active" | "Draining" | "PauseForRestart"}``: from one that drains, endpoints move away.
+        """Set a compute host's ``{"scheduling": "Active" | "Draining" | "PauseForRestart"}``.
 
-        From one that is to be restarted, too, and the next run of a playbook activates it.
+        Endpoints move off a host that drains or is to be restarted. The next run of a playbook activates the latter.
         """
         host, scheduling = request.match_info["id"], require_field(await read_json_object(request), "scheduling", str)
         if scheduling not in ("Active", "Draining", "PauseForRestart"):
@@ -287,7 +293,7 @@ class NodeApi:
         return json_response(None)
 
     async def configure_endpoints(self, request: web.Request) -> web.Response:
-        """Endpoints that run on a compute host take their present configuration, with new tokens. None restarts."""
+        """Give a compute host's running endpoints their current configuration, with new tokens. No endpoint restarts."""
         state, host = await self._log.read(), request.match_info["id"]
         if host not in state.compute_hosts:
             raise ApiError(404, f"compute host {host} is not registered")
@@ -297,7 +303,7 @@ class NodeApi:
             raise ApiError(503, str(error)) from error
 
     async def renew_endpoints(self, request: web.Request) -> web.Response:
-        """Endpoints with keep_sessions restart if they run another release than the agent of this host."""
+        """Restart a host's endpoints with keep_sessions if they run another release than its agent."""
         if (host := request.match_info["id"]) not in (await self._log.read()).compute_hosts:
             raise ApiError(404, f"compute host {host} is not registered")
         try:
@@ -392,7 +398,7 @@ class NodeApi:
 
 
 def _majors(project: Project) -> dict[str, list[str]]:
-    """The majors of its timelines, each with the compute hosts of its endpoints and their standbys."""
+    """Return the majors of the project's timelines, each with the compute hosts of its endpoints and their standbys."""
     living = [timeline_id for timeline_id, timeline in project.timelines.items() if not timeline.deleted_at]
     hosts: dict[int, set[str]] = {project.timeline_major(timeline_id): set() for timeline_id in living}
     for endpoint in project.endpoints.values():
@@ -401,7 +407,7 @@ def _majors(project: Project) -> dict[str, list[str]]:
 
 
 def _placement(project: Project) -> list[dict[str, Any]]:
-    """The branch and the safekeepers of each timeline that is not being deleted."""
+    """Return the branch and the safekeepers of each timeline that is not being deleted."""
     names = {branch.timeline: branch.name for branch in project.holders_of_timelines()}
     names |= {one.branch.timeline: f"{one.branch.name} (deleted)" for one in project.deleted_branches.values()}
     ids = {branch.timeline: branch_id for branch_id, branch in project.branches.items()}

@@ -50,7 +50,7 @@ class ProxyApi:
         ]
 
     async def find_endpoint(self, request: web.Request) -> web.Response:
-        """The endpoint of the branch that has this name, or of the default branch. A primary comes before a replica."""
+        """Answer with the endpoint of the named branch, or of the default branch. A primary comes before a replica."""
         name = request.query.get("branch")
         try:
             project = (await self._computes.state_soon()).project(request.query.get("project", ""))
@@ -66,7 +66,7 @@ class ProxyApi:
         return json_response({"endpoint_id": endpoints[0]})
 
     async def _find(self, request: web.Request) -> tuple[State, str, Project, str]:
-        """The last is the id of an endpoint, or of a branch."""
+        """Return the state, the project's ID, the project, and the ID of the endpoint or branch that the request names."""
         endpoint_id = request.query.get("endpointish", "").removesuffix(_POOLER_SUFFIX)
         missing: Missing | None = None
         for look in (self._computes.state_soon, self._computes.newest_state):  # it may be newer than what is known soon
@@ -79,7 +79,7 @@ class ProxyApi:
         raise ApiError(404, str(missing))
 
     async def wake_compute(self, request: web.Request) -> web.Response:
-        """The address of a compute that accepts connections."""
+        """Wake the endpoint, and answer with the address of its compute once that accepts connections."""
         state, project_id, project, endpoint_id = await self._find(request)
         endpoint = project.endpoints.get(endpoint_id)
         if endpoint is not None and endpoint.keep_sessions and endpoint.leaving_until > time.time():
@@ -139,7 +139,7 @@ class ProxyApi:
         return await self._computes.start_pooler(state, endpoint_id, endpoint)
 
     async def verifier(self, request: web.Request) -> web.Response:
-        """The SCRAM verifier that a running endpoint has of a role, or a mock one; "" for a role with an MD5 password."""
+        """Answer with a role's SCRAM verifier from a running endpoint, or a mock one, or "" for a role with an MD5 password."""
         state, endpoint_id = self._computes.known_state, request.query.get("endpointish", "")
         try:  # each pooled login asks, which must not cost a request to the bucket
             project = state.project_of_endpoint(endpoint_id)[1]
@@ -154,7 +154,7 @@ class ProxyApi:
         return json_response({"role_secret": found})
 
     async def moves(self, request: web.Request) -> web.Response:
-        """Endpoints that have changed their host lately, each with its count of moves, and when to ask again.
+        """Answer with the endpoints that have recently changed their host, each with its count of moves, and when to ask again.
 
         Also why the proxy cannot serve, if it cannot, and a rank by which it chooses among control planes: the lowest is best.
         The answer lists the other proxies too, to which this one passes cancel requests.
@@ -188,7 +188,10 @@ class ProxyApi:
         return sorted(self._proxies.keys() - {own})
 
     def _moved_lately(self, state: State) -> dict[str, int]:
-        """Timed from when this control plane reads of a move, because the clock of the one that made it may be wrong."""
+        """Return the counts of moves of recently moved endpoints.
+
+        A move is timed from when this control plane reads of it, because the clock of the one that made it may be wrong.
+        """
         now = time.monotonic()
         if self._listed is not state:
             counts = {i: e for _, project in state.peek() for i, e in project.endpoints.items() if e.moves}
@@ -201,7 +204,7 @@ class ProxyApi:
         return {i: self._counts[i] for i in self._moved}
 
     async def access_control(self, request: web.Request) -> web.Response:
-        """The verifier of a role's password, and from where clients may come."""
+        """Answer with the verifier of a role's password, and the addresses from which clients may connect."""
         _, project_id, project, endpoint_id = await self._find(request)
         branch_id = project.endpoints[endpoint_id].branch if endpoint_id in project.endpoints else endpoint_id
         role = project.branch(branch_id).roles.get(request.query.get("role", ""))

@@ -78,7 +78,7 @@ async def _unknown(request: web.Request) -> web.StreamResponse:
 
 
 def public_application(services: Services, audit_log: AuditLog | None = None) -> web.Application:
-    """``/api/v2``."""
+    """Build the application that serves ``/api/v2``."""
     audit_log = audit_log or AuditLog(services.log.storage)
     access = Access(services.computes, Auditing(audit_log, services.log), services.key_uses, services.log)
     application = web.Application(middlewares=[access.middleware])

@@ -43,7 +43,6 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """The command line."""
     parser = argparse.ArgumentParser(
         prog="neon-local",
         description=__doc__,
@@ -111,7 +110,10 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def drop_old_caches(data: Path) -> None:
-    """A killed compute leaves its cache behind. Its next start would delete that, but needs room for WAL first."""
+    """Delete the caches that killed computes have left, if the disk is nearly full.
+
+    Their next start would do that, but needs free space for WAL first.
+    """
     if shutil.disk_usage(data).free >> 20 < FREE_MB_MIN:
         for cache in data.glob("compute_agent/*/pgdata"):
             shutil.rmtree(cache)
@@ -184,7 +186,6 @@ def run(
 
 
 def main() -> int:
-    """The command."""
     parser = build_parser()
     arguments, others = parser.parse_known_args()
     if others and not arguments.postgres_env:

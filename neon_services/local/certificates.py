@@ -26,7 +26,9 @@ from cryptography.x509.oid import NameOID
 
 
 def _write(path: Path, content: bytes) -> None:
-    """Whole or absent after a power cut. Not with ground/durable.py: Ansible loads this file without the package."""
+    """Write a file so that it is whole or absent after a power cut. ground/durable.py cannot be used, because Ansible loads
+    this file without the package.
+    """
     staged = path.with_name(f".{path.name}.new")
     with staged.open("wb") as file:
         file.write(content)
@@ -66,7 +68,7 @@ def _sign(
 
 
 def certify(authority: x509.Certificate, key: Any, public_key: Any, *names: str) -> x509.Certificate:
-    """A certificate for these host names and addresses, valid for as long as the authority that signs it."""
+    """Issue a certificate for these host names and addresses, valid for as long as the CA that signs it."""
     alternatives: list[x509.GeneralName] = []
     for name in names:
         try:
@@ -94,7 +96,7 @@ class Authority:
     """A new certificate authority. ``ca_file`` is what clients are to trust; its key is in memory only."""
 
     def __init__(self, directory: Path, name: str = "tests", *, days: int = 1) -> None:
-        """``days``: how long it and what it signs are valid."""
+        """Create a CA. It and the certificates that it signs are valid for ``days``."""
         self.directory = directory
         self.key = ec.generate_private_key(ec.SECP256R1())
         subject = _name(f"authority {name}")
@@ -125,7 +127,7 @@ class Authority:
         _write(self.ca_file, self.certificate.public_bytes(Encoding.PEM))
 
     def issue(self, *names: str) -> tuple[bytes, bytes, int]:
-        """Key and certificate, PEM, for these host names and addresses, and its serial number."""
+        """Issue a certificate for these host names and addresses. Return its key and itself in PEM, and its serial number."""
         key = ec.generate_private_key(ec.SECP256R1())
         certificate = certify(self.certificate, self.key, key.public_key(), *names or ("localhost", "127.0.0.1"))
         return _private_pem(key), certificate.public_bytes(Encoding.PEM), certificate.serial_number
@@ -145,7 +147,7 @@ def make(directory: Path) -> None:
 
 
 def sign(chain: bytes, key: bytes, public_key: bytes, names: list[str]) -> str:
-    """A certificate for the public key, followed by the authority's chain. All are PEM."""
+    """Return a certificate for the public key, followed by the CA's chain. All are PEM."""
     authority = x509.load_pem_x509_certificate(chain)
     certificate = certify(authority, load_pem_private_key(key, None), load_pem_public_key(public_key), *names)
     return (certificate.public_bytes(Encoding.PEM) + chain).decode()

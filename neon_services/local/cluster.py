@@ -62,7 +62,7 @@ class Cluster:
         return None if self.tokens is None else self.tokens.token(scope, tenant, **claims)
 
     def ask_pageserver(self, method: str, path: str, body: Any = None) -> Any:
-        """A request to the pageserver's HTTP API."""
+        """Send a request to the pageserver's HTTP API."""
         return services.http(
             method, f"{self.pageserver_api}{path}", body, self.patience_s, token=self.token(Scope.PAGESERVER_API)
         )
@@ -100,7 +100,7 @@ class Cluster:
         self.ask_pageserver("PUT", f"/v1/tenant/{self.tenant}/location_config", body)
 
     def timeline_detail(self, timeline: TimelineId | None = None) -> dict[str, Any]:
-        """The pageserver's TimelineInfo."""
+        """Return the pageserver's TimelineInfo."""
         found: dict[str, Any] = self.ask_pageserver("GET", f"/v1/tenant/{self.tenant}/timeline/{timeline or self.timeline}")
         return found
 
@@ -117,7 +117,7 @@ class Cluster:
         services.register_timeline(self.voters, self.tenant, timeline, self.major, start)
 
     def storage_of(self, timeline: TimelineId, safekeeper_ports: Sequence[int] | None = None) -> dict[str, Any]:
-        """The fields of a compute's specification that say where WAL and pages of a timeline are."""
+        """Return the fields of a compute's specification that say where WAL and pages of a timeline are."""
         ports = safekeeper_ports or [member.pg_port for member in self.voters]
         return {
             "tenant_id": str(self.tenant),
@@ -137,7 +137,7 @@ class Cluster:
         settings: Mapping[str, str] | None = None,
         safekeeper_ports: Sequence[int] | None = None,
     ) -> Process:
-        """A compute of a timeline, not started, with its ports for SQL, the HTTP API, and the internal one."""
+        """Return a compute of a timeline, not started, with its ports for SQL, the HTTP API, and the internal one."""
         storage = self.storage_of(timeline, safekeeper_ports)
         services.write_compute_config(self.base, name, storage, self.password, settings or {})
         return services.compute_ctl(self.base, name, self.major, *ports)

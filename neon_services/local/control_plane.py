@@ -127,7 +127,7 @@ class ControlPlane:
         return int(services.http("GET", url, token=self._tokens.token(Scope.PROXY))["address"].rpartition(":")[2])
 
     def operate(self, method: str, path: str, body: Any = None, timeout: float = 60.0) -> Any:
-        """A request to the operator's API, ``/control/v1``."""
+        """Send a request to the operator's API, ``/control/v1``."""
         token = self._tokens.token(Scope.INFRA)
         return services.http(method, f"{self.url}/control/v1{path}", body, timeout, token=token)
 
@@ -144,11 +144,14 @@ class ControlPlane:
         self.operate("POST", "/compute_host/compute1", body)
 
     def call(self, method: str, path: str, body: Any = None) -> Any:
-        """A request to ``/api/v2``."""
+        """Send a request to ``/api/v2``."""
         return services.http(method, f"{self.url}/api/v2{path}", body, token=self.key)
 
     def renew_console_key(self) -> str:
-        """A key for the printed login link. Terminals and browsers remember links, so those of earlier starts are revoked."""
+        """Create a key for the printed login link.
+
+        Terminals and browsers remember links, so the keys of earlier starts are revoked.
+        """
         made = self.call("POST", "/api_keys", {"key_name": _CONSOLE_KEY})
         self._revoke_earlier_keys(_CONSOLE_KEY)
         return str(made["key"])

@@ -101,7 +101,10 @@ class DefaultProject:
         return self._control.call(method, f"/projects/{self.record.project}{path}", body)
 
     def _endpoints(self) -> list[dict[str, Any]]:
-        """The default branch's primary. Users may have deleted it or the project, and need the API to repair that."""
+        """Return the default branch's primary as a list, which may be empty.
+
+        Users may have deleted it or the project, and need the API to repair that.
+        """
         try:
             branch = next(found for found in self._call("GET", "/branches")["branches"] if found["default"])
         except urllib.error.HTTPError as error:
@@ -159,7 +162,7 @@ class DefaultProject:
             self._tail = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
     def uri(self, address: str) -> str:
-        """The plain connection string, without the password."""
+        """Return the plain connection string, without the password."""
         return f"postgresql://{quote(self.record.user, safe='')}@{address}/{quote(self.record.database, safe='')}"
 
 

@@ -47,7 +47,7 @@ def _targets(link: Path) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def path_for_sockets(data: Path) -> Iterator[Path]:
-    """The directory, or a temporary link to it if its own path leaves no room for the sockets of Postgres below it."""
+    """Yield the directory, or a temporary link to it if its own path leaves no room for the sockets of Postgres below it."""
     if len(os.fsencode(f"{data}/compute_agent/{'x' * 40}/.s.PGSQL.65535")) <= _SOCKET_PATH_MAX:
         yield data
         return

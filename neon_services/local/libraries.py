@@ -52,7 +52,10 @@ def _missing_packages(major: str | None) -> list[str]:
 
 
 def _compile(sources: Path, out: Path, programs: Path | None = None) -> bool:
-    """Whether ``out`` has the libraries now. Those of other sources or of another build of the server are removed."""
+    """Compile the libraries if needed, and return whether ``out`` has them now.
+
+    Those of other sources or of another build of the server are removed.
+    """
     files = {path for folder in (sources, sources.with_name(_NATIVE)) for path in folder.rglob("*")}
     inputs = sorted(path for path in files if path.suffix in (".c", ".h", ".mk") or path.name == "Makefile")
     stamp, wanted = out / "compiled-from", hashlib.sha256(b"\0".join(path.read_bytes() for path in inputs)).hexdigest()

@@ -121,7 +121,10 @@ class LocalCluster(Cluster):
             ) from error
 
     def _wait_for_tenants(self) -> None:
-        """The pageserver reports its status before it has attached its tenants, and refuses other requests until then."""
+        """Wait until the pageserver has attached its tenants.
+
+        It reports its status earlier, but refuses other requests until then.
+        """
         deadline = time.monotonic() + self.patience_s
         while time.monotonic() < deadline:
             try:
@@ -133,7 +136,7 @@ class LocalCluster(Cluster):
         raise ServiceFailed(self.pageserver)
 
     def _start_default_project(self, default: DefaultProject) -> None:
-        """The proxy starts last, so that its port is closed until a query succeeds."""
+        """Start the default project, and the proxy last, so that its port is closed until a query succeeds."""
         default.start()
         self.control.proxy.argv += [f"--default-project={default.record.project}"]
         self._start(self.control.proxy)
@@ -151,7 +154,7 @@ class LocalCluster(Cluster):
         process.start(die_with_parent(os.getpid(), "KILL"))
 
     def wait(self) -> Process:
-        """The first service that ends."""
+        """Wait until a service ends, and return it."""
         if self._default is not None:
             self._default.show_log()
         while True:

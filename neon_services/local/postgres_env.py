@@ -64,7 +64,7 @@ class PostgresEnv:
 
 
 def read(environment: Mapping[str, str], scripts: Path | None, arguments: Sequence[str]) -> PostgresEnv:
-    """``arguments`` are those of the program postgres. Raises ConfigError."""
+    """Parse the environment, and the ``arguments`` of the program postgres. Raises ConfigError."""
     user = _variable(environment, "POSTGRES_USER") or "postgres"
     key = _variable(environment, "NEON_API_KEY")
     try:
@@ -116,7 +116,10 @@ def _port(text: str, name: str) -> int | None:
 
 
 def _locale(environment: Mapping[str, str]) -> Locale:
-    """The order of text depends on it, so an argument of initdb that is not understood is an error."""
+    """Return the locale that the environment asks for.
+
+    The order of text depends on it, so an unknown argument of initdb is an error.
+    """
     try:
         options, rest = getopt.gnu_getopt(shlex.split(environment.get("POSTGRES_INITDB_ARGS", "")), "E:A:k", _INITDB_OPTIONS)
     except (getopt.GetoptError, ValueError) as error:

@@ -82,7 +82,7 @@ class Process:
 
     @property
     def running(self) -> bool:
-        """Whether the process lives."""
+        """Return whether the process lives."""
         return self.popen is not None and self.popen.poll() is None
 
     def signal(self, number: int) -> None:
@@ -91,21 +91,21 @@ class Process:
         self.popen.send_signal(number)
 
     def kill(self) -> None:
-        """kill -9 and reap."""
+        """Kill the process with SIGKILL, and reap it."""
         if self.running:
             assert self.popen is not None
             self.popen.kill()
             self.popen.wait(10)
 
     def stop(self, timeout: float = 30.0) -> int:
-        """SIGTERM and wait; the exit code."""
+        """Send SIGTERM, wait, and return the exit code."""
         assert self.popen is not None
         if self.running:
             self.popen.terminate()
         return self.popen.wait(timeout)
 
     def tail(self, lines: int = 60) -> str:
-        """The end of the log, for failure messages."""
+        """Return the end of the log, for failure messages."""
         if not self.log.exists():
             return "(no log)"
         with self.log.open(errors="replace") as log:
@@ -163,7 +163,7 @@ def descendants(pid: int) -> list[int]:
 
 
 def kill(pids: list[int]) -> None:
-    """kill -9 of all that still live."""
+    """Send SIGKILL to those of the processes that are still alive."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
@@ -180,7 +180,7 @@ def kill_descendants() -> None:
 
 
 def find_marked(base: Path) -> list[int]:
-    """The living processes that belong to this directory, with everything below them."""
+    """Return the living processes that belong to this directory, with everything below them."""
     mark = f"{_MARK}={base}".encode()
     found: list[int] = []
     for entry in Path("/proc").glob("[0-9]*"):

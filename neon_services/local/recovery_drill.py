@@ -60,7 +60,7 @@ class Pageserver:
         return [problem["message"] for problem in self.ask("GET", "status").get("problems", ()) if problem["cause"] == cause]
 
     def timelines(self, tenant: str) -> dict[str, Any]:
-        """The readable ones, by ID. Waits while the tenant loads, unless the bucket fails."""
+        """Return the tenant's readable timelines by ID. Waits while the tenant loads, unless the bucket fails."""
         deadline = time.monotonic() + _PREPARE_TIMEOUT_S
         while True:
             has_bucket = not self.problems(Cause.BUCKET)
@@ -113,7 +113,7 @@ class TarDigests:
 
 
 async def digests(server: Pageserver, tenant: str, timeline: str, lsn: str, prev_lsn: str) -> dict[str, str]:
-    """The files of the whole data directory at an LSN."""
+    """Return the digest of each file of the whole data directory at an LSN."""
     client = await pgclient.connect(*server.pg, password=server.token)
     found = TarDigests()
     try:
@@ -132,7 +132,7 @@ def free_port() -> int:
 
 
 def start_second(settings: dict[str, Any], directory: Path, token: str | None) -> tuple[Process, Pageserver]:
-    """A pageserver with the same bucket and keys, and nothing else."""
+    """Start a second pageserver that has the same bucket and keys, and nothing else."""
     pg, http_address = (HOST, free_port()), (HOST, free_port())
     alone = {
         "listen_pg_addr": f"{HOST}:{pg[1]}",
@@ -207,7 +207,10 @@ async def compare(living: Pageserver, settings: dict[str, Any], directory: Path,
 async def _compare_with_newest_index(
     living: Pageserver, settings: dict[str, Any], directory: Path, tenant: str, generation: int, timeline: str
 ) -> str:
-    """Compaction may delete a layer after the second pageserver has read the index. Only a lost one is missing again."""
+    """Compare a timeline, and retry if a layer is missing.
+
+    Compaction may delete a layer after the second pageserver has read the index, but only a lost layer is missing again.
+    """
     missing: list[str] = []
     while len(missing) < _ATTEMPTS:
         try:

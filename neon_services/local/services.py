@@ -30,7 +30,7 @@ POSTGRES = Path(os.environ.get("NEON_PG_DISTRIB_DIR") or "/usr/lib/postgresql").
 
 
 def installed_majors() -> list[int]:
-    """The Postgres majors here for which the libraries are built. Raises ConfigError that says how to get one."""
+    """Return the Postgres majors here for which the libraries are built. Raises ConfigError that says how to get one."""
     majors = [int(path.parent.parent.name) for path in POSTGRES.glob("[0-9]*/bin/postgres")]
     if not majors:
         raise ConfigError(f"there is no Postgres server in {POSTGRES}. Install it: sudo tools/install-packages server")
@@ -85,7 +85,7 @@ def wait_ready(process: Process, url: str, timeout: float = 60.0) -> None:
 
 
 def storage_broker(base: Path, port: int, *options: str) -> Process:
-    """The broker."""
+    """Return the storage broker's process, not started."""
     argv = [str(SCRIPTS / "storage_broker"), "--listen-addr", f"{HOST}:{port}", *options]
     return Process("broker", argv, base / "broker")
 
@@ -105,17 +105,17 @@ class Safekeeper:
         return f"http://{HOST}:{self.http_port}"
 
     def status(self, tenant: TenantId, timeline: TimelineId) -> dict[str, Any]:
-        """TimelineStatus."""
+        """Return the safekeeper's TimelineStatus."""
         return http("GET", f"{self.url}/v1/tenant/{tenant}/timeline/{timeline}", token=self.token)
 
     def digest(self, tenant: TenantId, timeline: TimelineId, from_lsn: str, until_lsn: str) -> str:
-        """SHA-256 of the WAL bytes of a range."""
+        """Return the SHA-256 of a range of WAL."""
         query = f"from_lsn={from_lsn}&until_lsn={until_lsn}"
         return http("GET", f"{self.url}/v1/tenant/{tenant}/timeline/{timeline}/digest?{query}", token=self.token)["sha256"]
 
 
 def safekeeper(base: Path, node_id: int, pg_port: int, http_port: int, broker_port: int, *options: str) -> Process:
-    """A safekeeper that keeps WAL in the bucket ``<base>/remote-wal``."""
+    """Return the process of a safekeeper that keeps WAL in the bucket ``<base>/remote-wal``."""
     directory = base / f"safekeeper{node_id}"
     argv = [str(SCRIPTS / "safekeeper"), "-D", str(directory), "--id", str(node_id)]
     argv += ["--listen-pg", f"{HOST}:{pg_port}", "--listen-http", f"{HOST}:{http_port}"]
@@ -125,7 +125,7 @@ def safekeeper(base: Path, node_id: int, pg_port: int, http_port: int, broker_po
 
 
 def safekeeper_tokens(tokens: Tokens) -> list[str]:
-    """The options with which a safekeeper asks for tokens, and shows its own."""
+    """Return the options with which a safekeeper asks for tokens, and shows its own."""
     keys = [
         word for option in ("--pg-auth-public-key-path", "--http-auth-public-key-path") for word in (option, str(tokens.keys))
     ]
@@ -133,7 +133,7 @@ def safekeeper_tokens(tokens: Tokens) -> list[str]:
 
 
 def pageserver(base: Path) -> Process:
-    """The pageserver; ``write_pageserver_config`` comes first."""
+    """Return the pageserver's process. Call ``write_pageserver_config`` before it starts."""
     directory = base / "pageserver"
     return Process("pageserver", [str(SCRIPTS / "pageserver"), "-D", str(directory)], directory)
 
@@ -179,7 +179,10 @@ def _pageserver_tokens(tokens: Tokens) -> str:
 
 
 def bucket_option(base: Path, name: str = "remote") -> str:
-    """A ``--remote-storage``; by default the control plane's. It is encrypted if the directory has a root key."""
+    """Return a value of ``--remote-storage``, by default the control plane's.
+
+    It is encrypted if the directory has a root key.
+    """
     path, root_key, keys = (json.dumps(str(base / part)) for part in (name, ROOT_KEY, "remote"))
     encryption = f", encryption = {{ root_keys_file = {root_key}, keys = {{ local_path = {keys} }} }}"
     return f"{{ local_path = {path}{encryption if (base / ROOT_KEY).exists() else ''} }}"
@@ -197,7 +200,7 @@ def make_root_key(base: Path) -> None:
 
 
 def control_plane(base: Path, port: int, zone: str, proxy_port: int, *options: str) -> Process:
-    """A control plane; its log is in the bucket ``<base>/remote``."""
+    """Return the process of a control plane whose log is in the bucket ``<base>/remote``."""
     directory = base / "control_plane"
     make_directory(directory)
     key = directory / "password.key"
@@ -210,7 +213,7 @@ def control_plane(base: Path, port: int, zone: str, proxy_port: int, *options: s
 
 
 def proxy(base: Path, zone: str, port: int, http_port: int, control_plane_port: int, *options: str) -> Process:
-    """The front door of all endpoints; its certificate is in ``<base>/tls``."""
+    """Return the proxy's process, whose certificate is in ``<base>/tls``."""
     argv = [str(SCRIPTS / "proxy"), "--zone", zone, "--proxy", f"{HOST}:{port}", "--http", f"{HOST}:{http_port}"]
     argv += ["--auth-endpoint", f"http://{HOST}:{control_plane_port}/proxy/api/v1"]
     argv += ["--tls-key", str(base / "tls" / "server.key"), "--tls-cert", str(base / "tls" / "server.crt")]
@@ -236,7 +239,7 @@ def register_timeline(members: Sequence[Safekeeper], tenant: TenantId, timeline:
 
 
 def compute_ctl(base: Path, name: str, major: int, port: int, http_port: int, internal_http_port: int) -> Process:
-    """A compute; ``write_compute_config`` comes first."""
+    """Return a compute's process. Call ``write_compute_config`` before it starts."""
     directory = base / name
     argv = [str(SCRIPTS / "compute_ctl"), "-D", str(directory / "pgdata"), "-i", name, "-c", str(base / f"{name}.json")]
     argv += ["-C", f"postgresql://{SUPERUSER}@localhost:{port}/postgres", "-b", str(POSTGRES / str(major) / "bin" / "postgres")]
@@ -245,12 +248,12 @@ def compute_ctl(base: Path, name: str, major: int, port: int, http_port: int, in
 
 
 def password_hash(password: str, role: str = SUPERUSER) -> str:
-    """A password as specifications carry it."""
+    """Return a password's MD5 hash, as specifications carry it."""
     return hashlib.md5(f"{password}{role}".encode()).hexdigest()
 
 
 def compute_agent(base: Path, http_port: int, first_port: int, *options: str) -> Process:
-    """The agent that runs endpoints on demand."""
+    """Return the process of the agent that runs endpoints on demand."""
     directory = base / "compute_agent"
     argv = [str(SCRIPTS / "compute_agent"), "--id", "compute1", "-D", str(directory), "--advertise-host", HOST]
     argv += [
@@ -272,7 +275,10 @@ def write_compute_config(base: Path, name: str, storage: Mapping[str, Any], pass
 
 
 def compute_config(storage: Mapping[str, Any], password: str, settings: Mapping[str, str]) -> dict[str, Any]:
-    """The configuration of a compute. ``storage``: the fields of its specification that say where WAL and pages are."""
+    """Return a compute's configuration.
+
+    ``storage`` has the fields of its specification that say where WAL and pages are.
+    """
     spec = {
         "format_version": 1.0,
         "operation_uuid": "00000000-0000-0000-0000-000000000001",

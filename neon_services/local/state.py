@@ -33,7 +33,7 @@ _claims: list[socket.socket] = []
 
 
 def is_free(port: int) -> bool:
-    """Whether a service could listen there now."""
+    """Return whether a service could listen there now."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # closed connections do not count
         try:
@@ -44,7 +44,7 @@ def is_free(port: int) -> bool:
 
 
 def claim(port: int) -> bool:
-    """Whether the port is free, and is now ours until this process ends.
+    """Reserve the port until this process ends, and return whether it was free.
 
     The service binds it seconds later. Meanwhile an abstract Unix socket of its name keeps another neon-local from choosing it.
     """
@@ -63,7 +63,7 @@ def claim(port: int) -> bool:
 
 
 def choose_ports(wanted: Mapping[str, int], free: Callable[[int], bool] = is_free) -> dict[str, int]:
-    """The wanted ports, and for each that is taken the next free one above that nobody here wants."""
+    """Return the wanted ports, replacing each taken one by the next free port above it that no other service wants."""
     chosen: dict[str, int] = {}
     for name, first in wanted.items():
         others = {*chosen.values(), *(port for other, port in wanted.items() if other != name)}
@@ -73,7 +73,7 @@ def choose_ports(wanted: Mapping[str, int], free: Callable[[int], bool] = is_fre
 
 @dataclass
 class State:
-    """The state file."""
+    """The content of the state file."""
 
     tenant: str
     timeline: str
@@ -88,7 +88,7 @@ class State:
 
 
 def read_state(path: Path, majors: Sequence[int], safekeepers: int = 3) -> State:
-    """The state of an earlier start, or a new one with the newest Postgres of these majors and so many safekeepers.
+    """Return the state of an earlier start, or a new state with the newest of these majors and this many safekeepers.
 
     Raises ConfigError when the file is damaged, or of another major.
     """

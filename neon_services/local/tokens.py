@@ -33,7 +33,7 @@ class TokenKey:
         return self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
     def token(self, scope: str, tenant: TenantId | None = None, **claims: Any) -> str:
-        """A token; without ``exp`` it is valid as long as the key."""
+        """Sign a token. Without ``exp`` it is valid as long as the key."""
         named = {} if tenant is None else {"tenant_id": str(tenant)}
         return sign_token(self.key, {"scope": scope, **named, **claims})
 
@@ -58,7 +58,7 @@ class Tokens(TokenKey):
         give_to_services(self.keys)
 
     def file(self, scope: Scope) -> Path:
-        """A file with a token for a service to show."""
+        """Return the path of a file with a token that a service authenticates with."""
         path, token = self._directory / f"{scope}.token", self.token(scope)
         if not path.exists() or path.read_text() != token:  # services may be reading it
             write_private(path, token)

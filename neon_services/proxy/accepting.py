@@ -68,7 +68,9 @@ def stop_accepting(listener: socket.socket) -> None:
 
 
 def ignore_new_clients(listener: socket.socket) -> None:
-    """Their kernels repeat the request until it reaches the floating address's next holder. A refusal would be an error.
+    """Drop new connection attempts silently, because a refusal would be an error.
+
+    The clients' kernels repeat the request until it reaches the floating address's next holder.
 
     The listener demands a higher TTL than clients send. A socket filter would need privileges on recent kernels.
     """
@@ -110,7 +112,7 @@ async def _serve_after_header(client: socket.socket, balancer: str, serve: Serve
 
 
 async def _take_header(client: socket.socket) -> str | None:
-    """The client's address. What follows the header stays in the socket."""
+    """Consume the PROXY protocol header, and return the client's address. What follows the header stays in the socket."""
     client.setblocking(False)
     seen = b""
     while isinstance(header := read_header(seen), int):

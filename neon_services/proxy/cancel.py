@@ -42,7 +42,10 @@ class Cancelling:
     """Tracks which client addresses have sessions at which computes, and routes cancel requests there."""
 
     def __init__(self, check_address: Callable[[str, str], Awaitable[None]] | None = None) -> None:
-        """``check_address`` raises Refusal unless an endpoint admits an address. Without it, only a session admits one."""
+        """Set up the routing.
+
+        ``check_address`` raises Refusal unless an endpoint admits an address. Without it, only a session admits an address.
+        """
         self._check_address = check_address
         self._sessions: dict[str, Counter[_Server]] = {}
         self._rate, self._total_rate = RateLimit((_RATE,), time.monotonic), RateLimit((_TOTAL_RATE,), time.monotonic)
@@ -52,7 +55,7 @@ class Cancelling:
 
     @contextmanager
     def postponed(self, key: bytes) -> Iterator[None]:
-        """Requests with this key wait, because the statement that they cancel has no backend yet."""
+        """Hold back cancel requests with this key during the block, because their statement has no backend yet."""
         resumed = self._resuming[key] = asyncio.Event()
         try:
             yield
@@ -65,7 +68,7 @@ class Cancelling:
             await resumed.wait()
 
     def session(self, address: str, compute: Compute) -> Callable[[], None]:
-        """A client's session has begun; call the function when it ends."""
+        """Register a client's session, and return the function to call when it ends."""
         server = _Server(compute.endpoint, compute.host, compute.port)
         self._sessions.setdefault(address, Counter())[server] += 1
 

@@ -53,7 +53,7 @@ class Link:
 
 
 class Computes:
-    """Ways to endpoints."""
+    """Finds, wakes and connects to the computes of endpoints, within the limits of clients and endpoints."""
 
     def __init__(
         self, control_plane: ControlPlane, limits: LimitSettings, wake_timeout_s: float, default_project: str = ""
@@ -85,19 +85,19 @@ class Computes:
         return leave
 
     def take_spare_place(self, address: str) -> Callable[[], None] | None:
-        """A place for a connection beyond the client's limits, until it is known whether that is a cancel request."""
+        """Take a slot for a connection beyond the client's limits, until it is known whether that is a cancel request."""
         return self._spare_places.take(address_group(address))
 
     def allows_spare_handshake(self, address: str) -> bool:
-        """Whether such a connection gets the TLS handshake that a cancel request may begin with."""
+        """Return whether a connection beyond the limits gets the TLS handshake that a cancel request may begin with."""
         return self._spare_rate.allows(address_group(address))
 
     def take_place(self, address: str) -> Callable[[], None] | None:
-        """A place for a connection that may bring many requests; None when its client has too many."""
+        """Take a slot for a connection that may bring many requests, or return None if its client has too many."""
         return self._clients.take(address_group(address))
 
     async def find(self, host_endpoint: str | None, options: Options) -> Target | None:
-        """Whom a client means: the endpoint that it names, or else a branch of the default project. Raises Refusal."""
+        """Return the client's target: the endpoint that it names, or else a branch of the default project. Raises Refusal."""
         if (target := target_of(host_endpoint, options)) is not None:
             return target
         if not self._default_project:

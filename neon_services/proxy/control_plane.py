@@ -104,7 +104,7 @@ class Upstreams:
         self._urls = list(urls)
 
     def in_order(self) -> list[str]:
-        """The addresses to try, one after another."""
+        """Return the control planes' URLs in the order in which to try them."""
         return list(self._urls)
 
     def demote(self, url: str) -> None:
@@ -173,7 +173,7 @@ class ControlPlane:
         return await self._verifiers.get((endpoint, role), is_good_enough)
 
     async def find_endpoint(self, project: str, branch: str | None) -> str:
-        """The endpoint of a branch, or of the default one. Raises Refusal, NotNow or Unanswered.
+        """Return the endpoint of a branch, or of the default one. Raises Refusal, NotNow or Unanswered.
 
         The answer is not cached, because the name may belong to another branch at any moment.
         """
@@ -236,7 +236,10 @@ class ControlPlane:
             self._refresh = asyncio.get_running_loop().create_task(self._allowed.refresh_all())
 
     def peers(self) -> set[str]:
-        """The URLs of the other proxies. The last answer of a control plane that is down still counts, unless another is up."""
+        """Return the URLs of the other proxies.
+
+        The last answer of a control plane that is down still counts, unless another is up.
+        """
         current = [news for url, news in self._news.items() if not self._misses[url]]
         return {f"http://{peer}" for news in current or self._news.values() for peer in news.peers}
 
@@ -253,12 +256,14 @@ class ControlPlane:
         return self._is_in_minority(1)
 
     def reached_most_at(self) -> float:
-        """The latest monotonic time at which one control plane answered, and the hosts of at least half of them reacted."""
+        """Return the latest monotonic time by which one control plane had answered and at least half of their hosts had
+        reacted.
+        """
         times = sorted(self._reacted_at.values())
         return min(times[len(times) // 2], self._answered_at)
 
     def hears_quorum(self) -> bool:
-        """Whether a control plane with a quorum has answered the last question. Readiness reacts only seconds later."""
+        """Return whether a control plane with a quorum has answered the last question. Readiness reacts only seconds later."""
         return any(not self._misses[url] and not self._cut_off[url] for url in self._news)
 
     def why_not_ready(self) -> str:
@@ -371,7 +376,7 @@ class ControlPlane:
 
 
 def is_refusal(error: Exception) -> bool:
-    """Whether a request has failed although the other host is there."""
+    """Return whether a request has failed although the other host is there."""
     return isinstance(getattr(error, "os_error", error), ConnectionError | aiohttp.ServerDisconnectedError)
 
 

@@ -31,7 +31,7 @@ class Drain:
 
     @contextmanager
     def closing_by(self, close_if_idle: Callable[[float], None]) -> Iterator[None]:
-        """A drain calls the function repeatedly, with the seconds for which a connection must have been idle."""
+        """Register a function that a drain calls repeatedly, with the seconds for which a connection must have been idle."""
         self._closers.add(close_if_idle)
         try:
             yield

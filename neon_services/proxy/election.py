@@ -50,7 +50,7 @@ class _Peer:
 
 class Election:
     def __init__(self, name: str, peers: Sequence[str], control_plane: ControlPlane, is_here: Callable[[], bool]) -> None:
-        """``name`` orders the candidates. ``is_here`` says whether this host has the address."""
+        """Set up the election. ``name`` orders the candidates, and ``is_here`` says whether this host has the address."""
         self._name, self._control_plane, self._is_here = name, control_plane, is_here
         self._peers = {url: _Peer() for url in peers}
         self._fit_s = self._waited_s = self._outranked_s = 0.0
@@ -61,7 +61,7 @@ class Election:
         return Report(self._name, self._is_here(), self._is_candidate(), min(self.holders(), default=""))
 
     def holders(self) -> list[str]:
-        """This host, and those that have told this proxy themselves."""
+        """Return the hosts that hold the address, among this host and the peers that have recently reported to it."""
         heard = [peer.report for peer in self._peers.values() if peer.silent_s < _SILENCE_S]
         return [report.name for report in heard if report and report.holds] + [self._name] * self._is_here()
 

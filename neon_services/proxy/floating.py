@@ -56,7 +56,7 @@ class ConnectionLists:
         application.on_shutdown.append(self._end_streams)
 
     def recording(self, listener: socket.socket) -> socket.socket:
-        """A replacement for the listening socket, whose connections are listed."""
+        """Return a replacement for the listening socket that records its connections."""
         record = self._record
         self._ports.add(listener.getsockname()[1])
 
@@ -76,7 +76,7 @@ class ConnectionLists:
             stream.put_nowait(line)
 
     async def _stream_own(self, request: web.Request) -> web.StreamResponse:
-        """The open connections, an empty line, and then each new one at once: polling would miss the youngest."""
+        """Stream the open connections, an empty line, and then each new connection at once. Polling would miss the youngest."""
         stream, response = asyncio.Queue[bytes](), web.StreamResponse()
         self._streams.add(stream)
         try:

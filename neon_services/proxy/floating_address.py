@@ -29,7 +29,7 @@ _POLL_S = 0.05
 
 
 def is_here(address: str) -> bool:
-    """Asks the routing table, and sends nothing."""
+    """Return whether this host has the address. This asks the routing table, and sends nothing."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as route:
         return route.connect_ex((address, 1)) == 0 and route.getsockname()[0] == address
 

@@ -103,8 +103,10 @@ def address_group(address: str, ipv4_bits: int = _IPV4_GROUP_BITS) -> str:
 
 
 def is_allowed(address: str, patterns: Sequence[str]) -> bool:
-    """Whether a list of addresses, networks (``10.0.0.0/8``) and ranges (``10.0.0.1-10.0.0.9``) has the address; an empty one
-    has all. A pattern that makes no sense has none.
+    """Return whether an allow list covers the address.
+
+    Its entries are addresses, networks (``10.0.0.0/8``) and ranges (``10.0.0.1-10.0.0.9``). An empty list allows all addresses,
+    and an invalid entry matches none.
     """
     if not patterns:
         return True

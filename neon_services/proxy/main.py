@@ -38,7 +38,6 @@ _ON_LARGE_HOSTS = f"; twice that from {_LARGE_HOST_CORES} cores on"
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """The options."""
     parser = argparse.ArgumentParser(
         "proxy",
         description="Route client connections to endpoints, and start suspended endpoints on demand",
@@ -268,7 +267,7 @@ def _balancers(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
 
 
 def _url(text: str, option: str) -> str:
-    """An address with a path."""
+    """Validate and normalize an option's URL, which may have a path. Raises ConfigError."""
     scheme, separator, rest = text.partition("://")
     netloc, slash, path = rest.partition("/")
     if separator != "://" or re.search(r"[?#\s]", path):
@@ -309,7 +308,7 @@ async def _serve(arguments: argparse.Namespace, on_ready: Callable[[], None] | N
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Entry point. Exit codes: 0 after a stop signal, 2 for wrong options, 1 for anything else."""
+    """Run the proxy. The exit code is 0 after a stop signal, 2 for wrong options, and 1 for anything else."""
     arguments = make_parser().parse_args(argv)
     configure_logging(arguments.log_format)
     prometheus_client.disable_created_metrics()

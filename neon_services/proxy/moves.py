@@ -23,11 +23,14 @@ class Moves:
         self._watched: dict[str, dict[object, tuple[int, Callable[[], None]]]] = {}  # by endpoint
 
     def is_stale(self, compute: Compute) -> bool:
-        """Whether its endpoint has moved since."""
+        """Return whether the endpoint has moved since this address of its compute was given out."""
         return compute.moves is not None and any(news.get(compute.endpoint, 0) > compute.moves for news in self._news.values())
 
     def hear(self, source: str, news: Mapping[str, int]) -> None:
-        """A control plane's counts of moves, by endpoint; none when it does not answer."""
+        """Take a control plane's counts of moves by endpoint, and end stale connections.
+
+        ``news`` is empty if the control plane does not answer.
+        """
         before, self._news[source] = self._news.get(source, {}), news
         for endpoint in [endpoint for endpoint, moves in news.items() if before.get(endpoint) != moves]:
             watched = self._watched.get(endpoint, {})

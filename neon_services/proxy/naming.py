@@ -48,13 +48,13 @@ class Target:
 
 
 def endpoint_id(text: str) -> str | None:
-    """The text as an endpoint's id, without the suffix that asks for a pooler."""
+    """Return the text as an endpoint's id, without the suffix that asks for a pooler."""
     text = text.lower().removesuffix(POOLER_SUFFIX)
     return text if _ENDPOINT.fullmatch(text) else None
 
 
 def endpoint_of_host(host: str | None, zone: str) -> str | None:
-    """The endpoint that a host below our zone stands for; None for any other host."""
+    """Return the endpoint that a host below our zone stands for, or None for any other host."""
     label, dot, rest = (host or "").lower().rstrip(".").partition(".")
     return endpoint_id(label) if dot and rest == zone else None
 
@@ -139,7 +139,7 @@ def read_startup(packet: bytes) -> Startup:
 
 
 def target_of(host_endpoint: str | None, options: Options) -> Target | None:
-    """Whom host name and options mean; None when neither says it. Raises Refusal."""
+    """Return the target that the host name and options select, or None if neither names one. Raises Refusal."""
     if options.branch is not None and (options.endpoint or host_endpoint):
         raise refusals.branch_and_endpoint()
     if options.endpoint is None:
@@ -153,7 +153,7 @@ def target_of(host_endpoint: str | None, options: Options) -> Target | None:
 
 
 def pooled_if_possible(target: Target, host: str | None, startup: Startup) -> Target:
-    """The target through its pooler, if the client asks for that and PgBouncer can give it the session that it describes."""
+    """Return the target through its pooler, if the client asks for that and PgBouncer can give it such a session."""
     unknown = {name.lower() for name in startup.parameters} - _POOLED_PARAMETERS
     # PgBouncer drops this one, and all values above 0 mean the same
     digits = {value for name, value in startup.parameters.items() if name.lower() == b"extra_float_digits"} - {b"1", b"2", b"3"}
@@ -165,7 +165,7 @@ def pooled_if_possible(target: Target, host: str | None, startup: Startup) -> Ta
 
 
 def split_password(text: str) -> tuple[str, str]:
-    """Endpoint and password of ``endpoint=ID;PASSWORD``. Raises Refusal."""
+    """Split ``endpoint=ID;PASSWORD`` into endpoint and password. Raises Refusal."""
     found = _PASSWORD.fullmatch(text)
     named = None if found is None else endpoint_id(found[1])
     if found is None or named is None:

@@ -18,14 +18,14 @@ _V2_ADDRESS_BYTES = {0x11: 4, 0x21: 16}  # TCP over IPv4 and over IPv6
 
 @dataclass(frozen=True)
 class Header:
-    """A whole header."""
+    """A complete PROXY protocol header."""
 
     length: int
     client: str | None  #: None for the balancer's own connection, such as a health check
 
 
 def read_header(seen: bytes) -> Header | int:
-    """The header at the beginning of ``seen``, or else how many bytes it has at least. Raises ProtocolViolation."""
+    """Return the header at the beginning of ``seen``, or else how many bytes it has at least. Raises ProtocolViolation."""
     if _V1.startswith(seen[: len(_V1)]):
         return _read_v1(seen)
     if _V2.startswith(seen[: len(_V2)]):
@@ -67,5 +67,8 @@ def _read_v2(seen: bytes) -> Header | int:
 
 
 def _text(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> str:
-    """A balancer that listens on ``[::]`` names IPv4 clients in IPv6's notation."""
+    """Format an address, as IPv4 if it is mapped.
+
+    A balancer that listens on ``[::]`` names IPv4 clients in IPv6's notation.
+    """
     return str(getattr(address, "ipv4_mapped", None) or address)

@@ -19,7 +19,7 @@ class Refusal(NeonError):
 
 
 def no_endpoint() -> Refusal:
-    """The client names no endpoint in any of the ways that there are."""
+    """Return the refusal for a client that names no endpoint in any of the supported ways."""
     return Refusal(
         "Endpoint ID is not specified. Either please upgrade the postgres client library (libpq) for SNI support or pass the"
         " endpoint ID (first part of the domain name) as a parameter: '?options=endpoint%3D<endpoint-id>'.",
@@ -28,27 +28,27 @@ def no_endpoint() -> Refusal:
 
 
 def inconsistent_names(host: str, option: str) -> Refusal:
-    """Host name and option name different endpoints."""
+    """Return the refusal for a host name and an option that name different endpoints."""
     return Refusal(f"Inconsistent project name inferred from SNI ('{host}') and project option ('{option}').", "no_endpoint")
 
 
 def branch_and_endpoint() -> Refusal:
-    """The two could differ."""
+    """Return the refusal for a client that names both a branch and an endpoint, which could differ."""
     return Refusal("The connection string names both a branch and an endpoint: leave one of them out.", "no_endpoint")
 
 
 def no_default_project() -> Refusal:
-    """The names of branches are unique only within a project."""
+    """Return the refusal for a branch's name without a default project. Such names are unique only within a project."""
     return Refusal("This server has no default project, so branch=NAME selects nothing: name an endpoint.", "no_endpoint")
 
 
 def insecure() -> Refusal:
-    """The client does not want TLS."""
+    """Return the refusal for a client that does not use TLS."""
     return Refusal("connection is insecure (try using `sslmode=require`)", "insecure")
 
 
 def from_control_plane(status: int, message: str, code: str = "") -> Refusal:
-    """The control plane has an answer, and it is no."""
+    """Convert the control plane's error response to a refusal."""
     known = {404: "endpoint cannot be found", 406: "endpoint is disabled"}
     text = known.get(status) or (message if status in (400, 422, 501) and message else "endpoint is temporarily unavailable")
     kind = "no_endpoint" if status in known else "control_plane"
@@ -67,7 +67,7 @@ def no_compute() -> Refusal:
 
 
 def address_not_allowed(address: str) -> Refusal:
-    """The project lists the addresses that may connect, and this is none of them."""
+    """Return the refusal for an address that the project's allow list lacks."""
     return Refusal(
         f"This IP address {address} is not allowed to connect to this endpoint. Please add it to the allowed list in the"
         " project's settings.",
@@ -76,10 +76,10 @@ def address_not_allowed(address: str) -> Refusal:
 
 
 def too_many_for_endpoint() -> Refusal:
-    """A limit of the endpoint."""
+    """Return the refusal for a client beyond the endpoint's limits."""
     return Refusal("Too many connections to this endpoint. Please try again later.", "limit", "53300")
 
 
 def too_many_from_address() -> Refusal:
-    """A limit of the client's address."""
+    """Return the refusal for a client beyond the limits of its address."""
     return Refusal("Too many connections from this address. Please try again later.", "limit", "53300")

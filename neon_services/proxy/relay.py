@@ -50,7 +50,7 @@ class Opening(asyncio.Protocol):
         self.transport.write(data)
 
     async def read(self, count: int) -> bytes:
-        """The next ``count`` bytes, at most 64 KiB. Raises ConnectionResetError when they do not come."""
+        """Read the next ``count`` bytes, at most 64 KiB. Raises ConnectionResetError if they do not come."""
         while len(self._received) < count:
             if self.ended:
                 raise ConnectionResetError("the connection ended too early")

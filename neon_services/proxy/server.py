@@ -89,7 +89,7 @@ async def _status(_: web.Request) -> web.Response:
 
 
 class ProxyServer:
-    """Starts and stops everything."""
+    """Starts and stops all listeners and tasks of the proxy."""
 
     def __init__(self, config: ProxyConfig) -> None:
         """Set up the proxy. Raises ConfigError if the certificate is not usable."""
@@ -233,7 +233,7 @@ class ProxyServer:
 
     @property
     def postgres_port(self) -> int:
-        """The port for Postgres clients (useful after listening on port 0)."""
+        """Return the port for Postgres clients (useful after listening on port 0)."""
         assert self._listener is not None
         return self._listener.getsockname()[1]
 
@@ -272,6 +272,6 @@ class ProxyServer:
 
 
 async def _listen(host: str, port: int) -> socket.socket:
-    """A listening socket; one on ``[::]`` is for IPv4, too."""
+    """Return a listening socket. One on ``[::]`` accepts IPv4, too."""
     [(family, _, _, _, address), *_] = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     return socket.create_server(address[:2], family=family, backlog=BACKLOG, dualstack_ipv6=family == socket.AF_INET6)

@@ -48,7 +48,7 @@ class SharedAnswers(Generic[K, T]):
         self._slow_at: dict[K, float] = {}  # of the questions that are under way
 
     async def get(self, key: K, may_be_stale: Callable[[T], Awaitable[bool]] | None = None) -> T:
-        """The answer. Raises what ``ask`` raises.
+        """Return the answer for a key, from the cache if it is fresh. Raises what ``ask`` raises.
 
         While its refresh is slow, the previous answer is given if ``may_be_stale`` agrees to it.
         """
@@ -89,7 +89,7 @@ class SharedAnswers(Generic[K, T]):
         return known if known is not None and self._clock() - known.since < self._usable_s else None
 
     def forget(self, key: K, answer: T) -> None:
-        """This answer has turned out to be wrong. One that came later stays."""
+        """Evict an answer that has turned out to be wrong. An answer that came later stays."""
         known = self._known.get(key)
         if known is not None and known.answer is answer:
             del self._known[key]

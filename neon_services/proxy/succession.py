@@ -23,7 +23,7 @@ _MESSAGE_BYTES, _LISTENERS_MAX = 4096, 8
 
 
 class Succession:
-    """This process's part."""
+    """This process's side of the handover between proxy processes."""
 
     def __init__(self, directory: Path) -> None:
         """Find the earlier processes' sockets, and listen on this process's own. Raises OSError."""
@@ -54,7 +54,7 @@ class Succession:
         return await asyncio.gather(*(self._ask(path, b" ".join(request)) for path in self._predecessors))
 
     async def inherit(self) -> dict[str, socket.socket]:
-        """The listening sockets of the running process, by their addresses."""
+        """Return the listening sockets of the running process, by their addresses."""
         return {
             name: socket.socket(fileno=descriptor)
             for names, descriptors in await self._ask_all(_LISTENERS)
@@ -65,7 +65,7 @@ class Succession:
         await self._ask_all(_RETIRE)
 
     async def pass_cancel(self, address: str, packet: bytes) -> None:
-        """A cancel request comes to the newest process, wherever its session is."""
+        """Pass a cancel request to the earlier processes, because it comes to the newest one wherever its session is."""
         await self._ask_all(_CANCEL, address.encode(), packet)
 
     async def serve(

@@ -43,7 +43,7 @@ class Api:
 
     @contextlib.contextmanager
     def waiting(self, what: Callable[[], str]) -> Iterator[None]:
-        """Says what the block waits for, once that takes long."""
+        """Report what the block waits for, once that takes long."""
         timer = threading.Timer(_QUIET_S, lambda: self._on_wait(what()))
         timer.start()
         try:
@@ -52,7 +52,7 @@ class Api:
             timer.cancel()
 
     def __call__(self, method: str, path: str, body: Any = None) -> Any:
-        """Repeats the request while the project is busy. Raises ApiFailure."""
+        """Send a request, and repeat it while the project is busy. Raises ApiFailure."""
         deadline, cause = time.monotonic() + _TIMEOUT_S, f"{method} {path}: no answer yet"
         with self.waiting(lambda: cause):
             while True:

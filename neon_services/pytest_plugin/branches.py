@@ -63,7 +63,7 @@ def _only(found: list[Any], kind: str, wanted: str, option: str) -> str:
 
 
 class Branches:
-    """Every method raises ApiFailure."""
+    """The branches of one pytest worker. Every method raises ApiFailure."""
 
     def __init__(self, api: Api, settings: Settings) -> None:
         self._api, self._settings = api, settings
@@ -178,7 +178,7 @@ class Branches:
             raise
 
     def _start(self, name: str, parent: str) -> tuple[Branch, str]:
-        """A running branch, and the path of its endpoint."""
+        """Create and start a branch, and return it with the path of its endpoint."""
         made, wanted = self._create(name, parent, [{"type": "read_write"}]), self._settings.database
         uris = [one for one in made.get("connection_uris", ()) if wanted in ("", one["connection_parameters"]["database"])]
         if not uris:

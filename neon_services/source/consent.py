@@ -11,7 +11,7 @@ def _some(names: Collection[str], most: int = 20) -> str:
 
 
 def unnamed(names: Collection[str], patterns: list[str]) -> list[str]:
-    """The names that the operator's patterns do not cover."""
+    """Return the names that the operator's patterns do not cover."""
     named = re.compile(name_pattern(patterns), re.DOTALL)
     return [name for name in names if not named.fullmatch(name)]
 

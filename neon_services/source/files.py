@@ -30,7 +30,7 @@ class FileBackup:
         self.end_lsn = INVALID_LSN  #: set after the last piece
 
     async def pieces(self, stored: Mapping[str, int]) -> AsyncIterator[tuple[str, bytes]]:
-        """Paths with content: relations after the bytes that are ``stored``, and other files whole."""
+        """Yield paths with pieces of content: relations after the bytes that are ``stored``, and other files whole."""
         await column(self._session, "SELECT pg_backup_start(%s, %s)", self._label, self._fast)
         async for path in self._paths():
             if RELATION_FILE.fullmatch(path):
@@ -41,7 +41,10 @@ class FileBackup:
         self.end_lsn = parse_lsn((await column(self._session, "SELECT lsn::text FROM pg_backup_stop(false)"))[0])
 
     async def _paths(self) -> AsyncIterator[str]:
-        """A backup from a standby needs pg_control last. Of an unlogged relation only the init fork is copied."""
+        """Yield the paths to copy.
+
+        A backup from a standby needs pg_control last. Of an unlogged relation only the init fork is copied.
+        """
         databases = [f"base/{name}" for name in await self._list("base") if name.isdecimal()]
         for directory in ("global", *databases, *_OTHER_DIRECTORIES):
             names = set(await self._list(directory))

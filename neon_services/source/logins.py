@@ -86,7 +86,7 @@ def _without(networks: list[Network], removed: Sequence[Network]) -> list[Networ
 
 
 def _admits(rules: Sequence[Rule], clients: list[Network]) -> bool:
-    """The first line that matches a connection decides."""
+    """Return whether the rules admit any of these clients. The first line that matches a connection decides."""
     for other_kinds in (("hostnossl", "hostgssenc"), ("hostssl", "hostgssenc")):
         undecided = clients
         for rule in (rule for rule in rules if rule.kind not in other_kinds):
@@ -104,7 +104,9 @@ async def read_logins(session: Session) -> Logins:
 
 
 def judge_logins(roles: Sequence[Sequence[Any]], lines: Sequence[Sequence[Any]] | None, own: str) -> Logins:
-    """A role counts as admitted if it gets into all of the users' databases to which it may connect.
+    """Sort the roles by whether pg_hba.conf admits them.
+
+    A role counts as admitted if it gets into all of the users' databases to which it may connect.
 
     A server that admits no other host is judged for the local address ``own``.
     """

@@ -50,7 +50,7 @@ class BaseBackup:
         self.total_bytes = self.tablespaces = 0
 
     async def archive(self) -> AsyncIterator[bytes]:
-        """The tar, in pieces."""
+        """Run the backup, and yield its tar in pieces."""
         self._session.pgconn.send_query(f"BASE_BACKUP (PROGRESS, WAIT false, {self._options})".encode())
         while (result := await _next_result(self._session)) is not None:
             if result.status == ExecStatus.COPY_OUT:
@@ -115,7 +115,7 @@ class WalStream:
         return messages
 
     def report(self, lsn: Lsn, *, wants_reply: bool = False) -> None:
-        """A server that shuts down waits until this is the end of its WAL."""
+        """Report the received LSN to the server. A server that shuts down waits until this is the end of its WAL."""
         status = StandbyStatus(lsn, INVALID_LSN, INVALID_LSN, to_postgres_us(time.time_ns() // 1000), wants_reply)
         with contextlib.suppress(psycopg.OperationalError):  # the stream has ended, and the next read says why
             self._session.pgconn.put_copy_data(status.pack())

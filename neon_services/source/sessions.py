@@ -33,7 +33,10 @@ def one_line(error: Exception) -> str:
 
 @contextlib.asynccontextmanager
 async def connect(login: Mapping[str, str], replication: str = "") -> AsyncIterator[Session]:
-    """``login`` and ``replication`` are libpq's parameters. Raises SourceError, also for psycopg's errors in the block."""
+    """Open a session with libpq's parameters ``login`` and ``replication``.
+
+    Raises SourceError, also for psycopg's errors in the block.
+    """
     parameters: dict[str, Any] = {**_DEFAULTS, **login, "replication": replication or "false"}
     try:
         # A WAL sender knows only the simple query protocol.

@@ -33,7 +33,7 @@ async def may_read_settings_files(session: Session) -> bool:
 
 
 async def read_libraries(session: Session) -> list[str]:
-    """The names of those that the server loads for all sessions."""
+    """Return the names of the libraries that the server loads for all sessions."""
     lists = await column(session, f"SELECT setting FROM pg_settings WHERE {_PRELOADS}")
     if not lists and await may_read_settings_files(session):
         lists = await column(session, f"SELECT setting FROM pg_file_settings WHERE applied AND {_PRELOADS}")

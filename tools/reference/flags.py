@@ -22,7 +22,7 @@ class _Built(BaseException):
 
 
 def parser_of(module: str) -> argparse.ArgumentParser:
-    """The parser that the module's main() builds."""
+    """Return the parser that the module's main() builds."""
     main = importlib.import_module(module).main
     with (
         mock.patch.dict(os.environ, {"PYTHONHASHSEED": "0"}, clear=True),
@@ -57,7 +57,7 @@ def _default(command: str, action: argparse.Action) -> str:
 
 
 def _rows(command: str, parser: argparse.ArgumentParser, inherited: frozenset[str]) -> Iterator[tuple[str, ...]]:
-    """Name, default and help of each argument, then those of each subcommand below a row with its name."""
+    """Yield the name, default and help of each argument, then those of each subcommand below a row with its name."""
     for action in parser._actions:
         hidden = action.help == argparse.SUPPRESS or inherited.intersection(action.option_strings)
         if not hidden and not isinstance(action, argparse._SubParsersAction):
@@ -72,7 +72,7 @@ def _rows(command: str, parser: argparse.ArgumentParser, inherited: frozenset[st
 
 
 def regions() -> dict[str, str]:
-    """A table for each command."""
+    """Return a table of flags for each command."""
     scripts = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
     modules = {name: target.partition(":")[0] for name, target in scripts.items() if name not in _BEHIND_ADMIN}
     modules |= {module.rpartition(".")[2]: module for module in _MODULES}

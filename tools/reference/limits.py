@@ -172,7 +172,7 @@ def _storage() -> Rows:
 
 
 def page() -> str:
-    """A region for each of the functions above."""
+    """Return limits.md, with a region for each of the functions above."""
     head = ("limit", "value", "beyond it", "to change it")
     topics = (_objects, _requests, _connections, _sql, _computes, _storage)
     return filled("limits.md", {rows.__name__.lstrip("_"): table(head, rows()) for rows in topics})

@@ -37,7 +37,7 @@ def _row(collector: Collector, family: Metric) -> tuple[str, ...]:
 
 
 def page() -> str:
-    """A region for each package of neon_services that defines metrics."""
+    """Return metrics.md, with a region for each package of neon_services that defines metrics."""
     rows: dict[str, set[tuple[str, ...]]] = {}
     for path in sorted(ROOT.glob("neon_services/*/**/*.py")):
         if any(word in path.read_text() for word in ("prometheus_client", *_BUILDING_BLOCKS)):

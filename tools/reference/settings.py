@@ -66,7 +66,7 @@ def _library_settings(source: str) -> Iterator[tuple[str, ...]]:
 
 
 def page() -> str:
-    """The whole page."""
+    """Return the content of settings.md."""
     defaults = TenantConf().values
     tenant = ((f"`{name}`", f"`{_toml(defaults[name])}`", _TENANT_SETTINGS[name]) for name in sorted(TENANT_CONF_IN_EFFECT))
     source = "".join(path.read_text() for path in sorted(ROOT.glob("postgres_ext/neon/**/*.c")))

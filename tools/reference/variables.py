@@ -16,7 +16,7 @@ Options = dict[str, dict[str, Any]]
 
 
 def options_by_role() -> dict[str, Options]:
-    """The arguments of all entry points, each with the default that its role sets."""
+    """Return the arguments of all entry points, each with the default that its role sets."""
     roles = {}
     for path in sorted(ROOT.glob("roles/*/meta/argument_specs.yml")):
         entries = yaml.safe_load(path.read_text())["argument_specs"].values()
@@ -54,7 +54,7 @@ def _rows(options: Options, public: set[str], prefix: str = "") -> Iterator[tupl
 
 
 def page() -> str:
-    """A region for each role with public variables, and one for the keys of each list of objects."""
+    """Return variables.md, with a region for each role with public variables and for the keys of each list of objects."""
     roles = options_by_role()
     options = {name: option for role in roles.values() for name, option in role.items()}
     public = {name for name, option in options.items() if _is_public(option)}

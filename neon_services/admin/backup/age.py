@@ -40,7 +40,7 @@ def checked_recipients(recipients: Sequence[str], identity: Path | None) -> list
 
 
 def encrypted(chunks: Iterable[bytes], recipients: Sequence[str]) -> Generator[bytes, None, None]:
-    """The chunks themselves without recipients. Raises NeonError, and what ``chunks`` raises."""
+    """Yield the chunks encrypted, or unchanged without recipients. Raises NeonError, and what ``chunks`` raises."""
     if not recipients:
         yield from chunks
         return

@@ -36,7 +36,7 @@ class _Reader(io.RawIOBase):
 
 
 def base_archive(fullbackup: Iterator[bytes], base: Base, major: int, settings: Mapping[str, str]) -> Iterator[bytes]:
-    """The .tar.gz, in chunks. Raises ProtocolViolation, and what ``fullbackup`` raises."""
+    """Yield the base backup's .tar.gz in chunks. Raises ProtocolViolation, and what ``fullbackup`` raises."""
     compressor = isal_zlib.compressobj(1, wbits=_GZIP)
     yield from filter(None, map(compressor.compress, _members(fullbackup, base, major, StockTar(settings))))
     yield compressor.flush()
@@ -65,7 +65,7 @@ def _members(fullbackup: Iterator[bytes], base: Base, major: int, tar: StockTar)
 
 
 def written(writes: Iterable[tuple[int, bytes]], size: int) -> bytearray:
-    """Zeros, with these contents at these offsets."""
+    """Return a buffer of zeros with these contents at these offsets."""
     content = bytearray(size)
     for offset, part in writes:
         content[offset : offset + len(part)] = part

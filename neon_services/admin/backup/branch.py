@@ -60,7 +60,7 @@ class Placement:
 
 
 class BranchBackup:
-    """Every call may raise NeonError."""
+    """The backup of one branch. Every method may raise NeonError."""
 
     def __init__(self, client: Client, target: Target, policy: Policy, placement: Placement) -> None:
         self._client, self._policy = client, policy
@@ -76,7 +76,10 @@ class BranchBackup:
         self._notice_losses()
 
     def _notice_losses(self) -> None:
-        """Otherwise retention would count on a base that is gone, and a broken chain would go on until the next base."""
+        """Update the catalog for files that the target has lost.
+
+        Otherwise retention would count on a base that is gone, and a broken chain would go on until the next base.
+        """
         stored = self.folder.sizes("") if self.catalog.chains else {}
         self._notes = {key: content for key, content in self._notes.items() if stored.get(key) == len(content)}
         for chain, base in self.catalog.bases():
@@ -106,7 +109,7 @@ class BranchBackup:
         self._save()
 
     def _copy_rest(self, chain: Chain, placement: Placement) -> None:
-        """The last commits of a timeline that the branch has left, if the cluster still has it."""
+        """Copy the last commits of a timeline that the branch has left, if the cluster still has that timeline."""
         for timeline in placement.tenant.timelines:
             if timeline.id == chain.timeline_id:
                 try:
@@ -151,7 +154,7 @@ class BranchBackup:
         return chain.end_lsn > newest.lsn and time.time() - newest.time_s >= self._policy.base_every_s
 
     def take_base(self, placement: Placement, meanwhile: Callable[[], None]) -> None:
-        """``meanwhile`` is called at the policy's interval, so that a long base backup delays no WAL."""
+        """Take a base backup. ``meanwhile`` is called at the policy's interval, so that a long base backup delays no WAL."""
         if (chain := self.catalog.open_chain) is not None and not chain.bases:
             chain.closed = "its first base backup failed"
         self.folder.abort_uploads()
@@ -263,7 +266,10 @@ def _page_headers(chain: Chain, size: int) -> bytes:
 
 
 def _lock(location: str) -> socket.socket:
-    """Held until the process ends. The name is abstract, so it needs no file, and holds between users."""
+    """Lock the location until the process ends.
+
+    The lock is an abstract socket, so it needs no file and holds between users.
+    """
     lock = socket.socket(socket.AF_UNIX)
     try:
         lock.bind(f"\0neon-backup-{hashlib.sha256(os.fsencode(location)).hexdigest()}")

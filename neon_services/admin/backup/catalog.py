@@ -21,7 +21,7 @@ _AGE_CHUNK_BYTES, _AGE_TAG_BYTES = 64 << 10, 16
 
 
 def stamp(time_s: float) -> str:
-    """A time as file names have it. They sort by it."""
+    """Format a time for file names, so that they sort by it."""
     return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(time_s))
 
 
@@ -73,7 +73,7 @@ class Chain(msgspec.Struct, kw_only=True):
         return [self.piece_key(segment_number(self.end_lsn), offset) for offset in offsets]
 
     def wal_sizes(self, base: Base) -> dict[str, int]:
-        """The files that a restore from this base may read, and the least size of each."""
+        """Return the files that a restore from this base may read, and the least size of each."""
         if self.end_lsn == self.timeline_start_lsn:
             return {}
         segments = range(segment_number(base.wal_from_lsn), segment_number(self.end_lsn))
@@ -90,7 +90,10 @@ class Chain(msgspec.Struct, kw_only=True):
 
 
 def missing(needed: Mapping[str, int], stored: Mapping[str, int]) -> list[str]:
-    """The absent and the truncated files. A run may have completed the last segment since the catalog was written."""
+    """Return the absent and the truncated files.
+
+    A run may have completed the last segment since the catalog was written.
+    """
 
     def is_intact(key: str) -> bool:
         whole = re.sub(r"\.partial(\.\d+)?", "", key)
@@ -119,7 +122,7 @@ class Catalog(msgspec.Struct, kw_only=True):
         return catalog
 
     def upgrade(self) -> bool:
-        """Whether an earlier release has written it."""
+        """Raise the catalog to the current format, and return whether an earlier release had written it."""
         is_old, self.format = self.format < _FORMAT, _FORMAT
         return is_old
 
@@ -135,7 +138,7 @@ class Catalog(msgspec.Struct, kw_only=True):
         return [(chain, base) for chain in self.chains for base in chain.bases]
 
     def base_for(self, time_s: float) -> tuple[Chain, Base] | None:
-        """The newest base from which this time can be restored."""
+        """Return the newest base from which this time can be restored."""
         return next(((chain, base) for chain, base in reversed(self.bases()) if base.time_s <= time_s), None)
 
     def expire(self, cutoff_s: float) -> bool:

@@ -53,7 +53,7 @@ def write_metrics(directory: Path, text: bytes) -> None:
 
 
 def backup_status(directory: Path | None) -> Result:
-    """A note for each scheduled branch, and the problems."""
+    """Return a note for each scheduled branch, and the problems."""
     result = Result()
     if directory is None:
         return result

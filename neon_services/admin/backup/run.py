@@ -38,7 +38,10 @@ class Run:
         return Result(message="The branches exist, and all recipients are valid.")
 
     def perform(self, identity: Path | None, *, new_base: bool) -> Result:
-        """The key in ``identity`` is a further recipient. Raises the first error if every branch has failed."""
+        """Back up the branches.
+
+        The key in ``identity`` is a further recipient. Raises the first error if every branch has failed.
+        """
         if EVERY_DEFAULT in self._wanted:
             self._add_default_branches()
         if not self._names:

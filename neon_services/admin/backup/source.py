@@ -72,7 +72,7 @@ class WalSource:
             raise HistoryLost(f"the timeline now has other WAL before {format_lsn(until_lsn)}")
 
     def read(self, from_lsn: Lsn, until_lsn: Lsn) -> bytes:
-        """Committed WAL of one segment. Raises HistoryLost when it is no longer kept."""
+        """Read committed WAL within one segment. Raises HistoryLost if it is no longer retained."""
         members = [member for member in self._members if member.commit_lsn >= until_lsn]
         path = self._range("wal", from_lsn, until_lsn)
         return self._first(

@@ -48,7 +48,7 @@ class Folder:
         self._storage = storage
 
     def catalog(self, prefix: str = "") -> Catalog:
-        """An empty one if there is none. Raises CorruptionError."""
+        """Read a branch's catalog, which is empty if there is none. Raises CorruptionError."""
         try:
             return Catalog.parse(asyncio.run(self._storage.get(prefix + CATALOG)), f"{self.location}/{prefix}{CATALOG}")
         except ObjectNotFound:
@@ -58,7 +58,7 @@ class Folder:
         asyncio.run(self._storage.put(key, content))
 
     def put_stream(self, key: str, chunks: Iterator[bytes], size_hint: int) -> int:
-        """The number of bytes that it has sent."""
+        """Upload the chunks as one object, and return the number of bytes sent."""
         sent = 0
 
         def counted(chunk: bytes) -> bytes:

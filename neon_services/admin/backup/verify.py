@@ -58,7 +58,7 @@ class Drill:
     time_s: float | None  #: None: the end
 
     def verify(self, name: str) -> dict[str, Any]:
-        """A row of the result. Raises NeonError, OSError."""
+        """Restore and check a branch's backup, and return its row of the result. Raises NeonError, OSError."""
         prefix, catalog = self._find(name)
         self._check_complete(prefix, catalog)
         if (found := catalog.base_for(math.inf if self.time_s is None else self.time_s)) is None:

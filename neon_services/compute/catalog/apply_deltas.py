@@ -41,7 +41,7 @@ async def _rename(session: Session, operations: list[DeltaOperation], query: str
 
 
 async def delete_roles(server: Server, session: Session, operations: tuple[DeltaOperation, ...], privileged_role: str) -> None:
-    """Last of all: what the roles own goes to the owner of its database first."""
+    """Delete roles, as the last step. Their objects first go to the owner of each database."""
     for operation in operations:
         if operation.action == "delete_role":
             await role_changes.delete(server, session, operation.name, privileged_role)

@@ -23,7 +23,7 @@ _BARE_VALUE = re.compile(r"^[A-Za-z0-9_+.-]*$")
 
 
 async def connect(socket_directory: str, port: int, major: int = 0) -> Session:
-    """A superuser session without a statement timeout, autocommit."""
+    """Open a superuser session in autocommit mode, without a statement timeout."""
     return await Server(socket_directory, port, major).connect()
 
 

@@ -65,7 +65,10 @@ class CatalogChanges:
             return str(error).strip()
 
     async def _take_new_timeline(self, session: Session, changes: Sequence[Change], timeline: str) -> None:
-        """The data are a copy, unless a takeover that is due says otherwise. Passwords wait for that takeover's turn."""
+        """Take over the data on a new timeline.
+
+        They count as a copy, unless a due takeover says otherwise. Passwords wait for that takeover's turn.
+        """
         due = next((one for one in changes if one.action == "take_over" and self._ledger.outcome(one.id) is None), None)
         arrival = Change(0, "take_over", arrival="copy") if due is None else replace(due, verifiers=None)
         ledger = await take_over(self._server, session, arrival, self._ledger, self._copy_key)

@@ -49,7 +49,7 @@ class Collations:
         self._last = CollationReport()
 
     def summary(self) -> str:
-        """The first indexes that the last check has found, for an alert."""
+        """Return the first indexes that the last check has found, for an alert."""
         names = list(dict.fromkeys(f"{index} in {each.database}" for each in self._last.mismatches for index in each.indexes))
         more = len(names) - _NAMES_IN_ALERT
         return ", ".join(names[:_NAMES_IN_ALERT]) + (f" and {more} more" if more > 0 else "")

@@ -65,12 +65,15 @@ async def delete(server: Server, session: Session, name: str) -> None:
 
 
 async def forget_unfinished_copies(inside: Session) -> None:
-    """DROP SUBSCRIPTION connects to the publisher and drops the slots of unfinished table copies, even without a slot name."""
+    """Delete the subscriptions' records of unfinished table copies.
+
+    Otherwise DROP SUBSCRIPTION connects to the publisher and drops their slots, even without a slot name.
+    """
     await inside.execute("DELETE FROM pg_subscription_rel WHERE srsubstate <> 'r'")
 
 
 def refusal_of(error: psycopg.Error) -> ChangeRefused:
-    """Postgres's error with the status that tells a client what to do."""
+    """Convert Postgres's error to a refusal whose status tells a client what to do."""
     errors = psycopg.errors
     if isinstance(error, errors.DuplicateObject | errors.DuplicateDatabase | errors.UniqueViolation):
         status = 409

@@ -18,7 +18,7 @@ _OUTCOMES_KEPT = 256
 
 
 class Ledger(msgspec.Struct, omit_defaults=True):
-    """The content of the row."""
+    """The content of the ledger's row in pg_shdescription."""
 
     timeline: str = ""  #: the last one that was taken over as a new branch
     begun: int = 0  #: a change that takes several transactions has passed its checks
@@ -35,7 +35,7 @@ class Ledger(msgspec.Struct, omit_defaults=True):
         return self.outcomes.get(number, Outcome() if number <= self.forgotten else None)
 
     def ended(self, number: int, outcome: Outcome, due: Collection[int]) -> "Ledger":
-        """The ledger with one more outcome."""
+        """Return the ledger with one more outcome."""
         outcomes, forgotten = self.outcomes | {number: outcome}, self.forgotten
         for old in sorted(outcomes)[:-_OUTCOMES_KEPT]:
             if old < min(due):

@@ -48,7 +48,10 @@ async def ensure_privileges(session: Session, privileged_role: str, *, create: b
 
 
 async def _upgrade_owners(session: Session, privileged_role: str) -> None:
-    """A role that has REPLICATION already has it from a superuser or the specification, and keeps physical replication."""
+    """Give the privileged role and its members the privileges of owners.
+
+    A role that has REPLICATION already got it from a superuser or the specification, and keeps physical replication.
+    """
     query = (
         "SELECT DISTINCT owner.rolname, owner.rolreplication FROM pg_catalog.pg_auth_members"
         " JOIN pg_catalog.pg_roles owner ON owner.oid = member JOIN pg_catalog.pg_roles privileged ON privileged.oid = roleid"
@@ -125,7 +128,10 @@ async def create_role(
 
 
 async def reaches_host(session: Session, name: str) -> bool:
-    """Whether the role is, or can become, a superuser or a user of the host's files or programs. False if it is missing."""
+    """Return whether the role is, or can become, a superuser or a user of the host's files or programs.
+
+    False if it is missing.
+    """
     query = (
         "SELECT EXISTS (SELECT FROM pg_catalog.pg_roles candidate, pg_catalog.pg_roles host WHERE candidate.rolname = %s"
         " AND (host.rolsuper OR host.rolname = ANY(%s)) AND pg_catalog.pg_has_role(candidate.oid, host.oid, 'MEMBER'))"

@@ -85,7 +85,7 @@ async def delete(server: Server, session: Session, name: str, privileged_role: s
 
 
 async def _heirs(session: Session, name: str, privileged_role: str) -> dict[str, str]:
-    """The databases in which the role has anything, each with the role that gets its objects.
+    """Return the databases in which the role has anything, each with the role that gets its objects.
 
     A SECURITY DEFINER function runs as its heir, so no heir may reach the host unless the role could.
     """

@@ -87,7 +87,7 @@ class LocalForks:
 
     @property
     def starts(self) -> np.ndarray:
-        """The first word of each fork, and the number of all."""
+        """Return the index of each fork's first word, followed by the total number of words."""
         return np.concatenate(([0], np.cumsum(word_counts(self.sizes))))
 
 
@@ -112,14 +112,14 @@ def read_cache_state(path: Path) -> CacheState:
 
 
 def _distinct_blocks(header: bytes) -> int:
-    """HyperLogLog's estimate, with a standard error of 3 %."""
+    """Estimate the number of distinct blocks by HyperLogLog, with a standard error of 3 %."""
     ranks = np.frombuffer(header, np.uint8, 2 * _REGISTERS, _DIFFERENCE.size).reshape(2, -1).max(axis=0)
     estimate, empty = 0.7205 * _REGISTERS**2 / np.exp2(-ranks.astype(float)).sum(), np.count_nonzero(ranks == 0)
     return int(_REGISTERS * np.log(_REGISTERS / empty) if empty and estimate < 2.5 * _REGISTERS else estimate)
 
 
 def read_sizes(content: bytes) -> np.ndarray:
-    """The forks of a new map (SIZE_ROW)."""
+    """Return the forks of a new map, as SIZE_ROW."""
     table = np.frombuffer(content, _ENTRY, _FIXED.unpack_from(content, _PREFIX.size)[3], HEADER_SIZE)
     return table[table["state"] != 0][["spc", "db", "rel", "fork", "base_nblocks"]].astype(SIZE_ROW)
 
@@ -139,7 +139,7 @@ def read_presence(content: bytes, sizes: np.ndarray) -> LocalForks:
 
 
 def match_forks(these: np.ndarray, those: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """The rows of the forks that both lists have, in the one and in the other."""
+    """Return the indexes in ``these`` and in ``those`` of the forks that both lists have."""
     databases = np.union1d(these["db"], those["db"])
     _, here, there = np.intersect1d(_fork_keys(these, databases), _fork_keys(those, databases), return_indices=True)
     return here, there
@@ -157,12 +157,12 @@ def _low_bits(counts: np.ndarray) -> np.ndarray:
 
 
 def parse_relation_sizes(content: bytes) -> np.ndarray:
-    """The rows of ``neon.relation_sizes``. Raises ProtocolViolation."""
+    """Return the rows of ``neon.relation_sizes``. Raises ProtocolViolation."""
     return _rows(content, SIZE_ROW, "neon.relation_sizes")
 
 
 def parse_catalog_pages(content: bytes) -> np.ndarray:
-    """The rows of ``neon.catalog_pages``. Raises ProtocolViolation."""
+    """Return the rows of ``neon.catalog_pages``. Raises ProtocolViolation."""
     return _rows(content, PAGE_ROW, "neon.catalog_pages")
 
 
@@ -173,7 +173,7 @@ def _rows(content: bytes, dtype: np.dtype, name: str) -> np.ndarray:
 
 
 def _hashes(rows: np.ndarray) -> np.ndarray:
-    """The library's hash of (spc, db, rel, fork), 32 bits."""
+    """Return the library's hash of (spc, db, rel, fork), 32 bits."""
     mixed = rows["spc"] * np.uint32(0x9E3779B1) ^ rows["db"] * np.uint32(0x85EBCA6B)
     mixed ^= rows["rel"] * np.uint32(0xC2B2AE35) ^ rows["fork"] * np.uint32(0x27D4EB2F)
     return mixed ^ (mixed >> np.uint32(15))
@@ -189,7 +189,7 @@ def _fork_keys(rows: np.ndarray, databases: np.ndarray) -> np.ndarray:
 
 
 def build_map(identity: MapIdentity, sizes: np.ndarray, present: np.ndarray, adopted: LocalForks | None = None) -> bytes:
-    """The content of the map file.
+    """Return the content of the map file.
 
     ``sizes`` are the forks of the base image (SIZE_ROW), ``present`` the blocks that are in local files already (PAGE_ROW or
     its key fields); the files of their forks must exist. So must those of ``adopted``, cut to ``sizes``. All other forks

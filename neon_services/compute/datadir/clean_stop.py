@@ -73,7 +73,7 @@ class _Fork(NamedTuple):
     file: os.DirEntry[str]
 
     def _segments(self) -> Iterator[tuple[str, int]]:
-        """The path and size of each file."""
+        """Yield the path and size of each segment file of the fork."""
         path, size = self.file.path, self.file.stat().st_size
         for number in itertools.count(1):
             yield path, size
@@ -100,17 +100,17 @@ class _Fork(NamedTuple):
 
 
 def stopped_cleanly(pgdata: Path) -> bool:
-    """Whether the files are those of a clean shutdown, or of a start that changed nothing."""
+    """Return whether the files are those of a clean shutdown, or of a start that changed nothing."""
     return ControlFile.parse((pgdata / CONTROL_FILE).read_bytes()).state == DBState.SHUTDOWNED
 
 
 def loses_unlogged(pgdata: Path) -> bool:
-    """Whether a clean stop of the running server would empty its unlogged tables."""
+    """Return whether a clean stop of the running server would empty its unlogged tables."""
     return _has_checksums(pgdata) and _unlogged_size(pgdata) > 0
 
 
 def is_slow_to_keep(pgdata: Path) -> bool:
-    """Whether its unlogged tables would delay a stop and the next start by seconds, or could not be kept at all."""
+    """Return whether the unlogged tables would delay a stop and the next start by seconds, or could not be kept at all."""
     return _unlogged_size(pgdata) > (0 if _has_checksums(pgdata) else UNLOGGED_MAX_BYTES)
 
 
@@ -120,7 +120,10 @@ def _unlogged_size(pgdata: Path) -> int:
 
 
 def _has_checksums(pgdata: Path) -> bool:
-    """Unlogged tables are read without the library, which computes the checksums that pages made from WAL lack."""
+    """Return whether the cluster has data checksums.
+
+    Unlogged tables are read without the library, which computes the checksums that pages made from WAL lack.
+    """
     return bool(ControlFile.parse((pgdata / CONTROL_FILE).read_bytes()).data_checksum_version)
 
 
@@ -155,7 +158,7 @@ async def keep_local_state(directory: DataDirectory, proposer: ProposerChild, ho
 def wal_behind_clean_stop(
     directory: DataDirectory, hot_pages: bytes | None = None, drop: Callable[[str], None] = log.warning
 ) -> Iterator[tuple[Lsn, bytes]]:
-    """Pieces of WAL, each with its position; none after anything but a clean shutdown. ``drop`` learns what is left out."""
+    """Yield the pieces of WAL with their positions, but only after a clean shutdown. ``drop`` is told what is left out."""
     if not stopped_cleanly(directory.path):
         return
     control = ControlFile.parse((directory.path / CONTROL_FILE).read_bytes())
@@ -203,7 +206,7 @@ def _put(wal: WalWriter, put: Callable[[RelTag, int, bytes], None], pages: Itera
 
 
 def _forks(path: Path, suffixes: str, written_since_ns: int = 0) -> Iterator[_Fork]:
-    """The forks whose suffix matches."""
+    """Yield the forks whose suffix matches."""
     pattern = re.compile(rf"(\d+)({suffixes})")
     places = [(path / "global", GLOBAL_TABLESPACE, 0)]
     places += [
@@ -220,7 +223,10 @@ def _forks(path: Path, suffixes: str, written_since_ns: int = 0) -> Iterator[_Fo
 
 
 def _sequences(forks: Iterable[_Fork], base_lsn: Lsn) -> Iterator[_Page]:
-    """Sequences that have given out fewer numbers than their last record says; that record is newer than the start."""
+    """Yield the pages of sequences that have given out fewer numbers than their last record says.
+
+    Only records that are newer than the start count.
+    """
     for fork in forks:
         if fork.tag.fork != MAIN_FORK or fork.size != PAGE_SIZE or fork.is_hole:
             continue
@@ -237,7 +243,10 @@ def _sequences(forks: Iterable[_Fork], base_lsn: Lsn) -> Iterator[_Page]:
 
 
 def _free_space(forks: Iterable[_Fork]) -> Iterator[_Page]:
-    """Pages of free space maps that have changed. Each carries its checksum where it has room: the next stop knows it again."""
+    """Yield the changed pages of free space maps.
+
+    Each carries its checksum where it has room, so that the next stop recognizes it.
+    """
     changed = 0
     for fork in forks:
         if fork.tag.fork != FSM_FORK or fork.is_hole:

@@ -265,7 +265,10 @@ def _take_file(members: _Members, name: str, content: bytes) -> None:
 
 
 def _lsn_of(members: _Members) -> Lsn:
-    """The control file says where the next record begins, which is behind a page's header if the last one filled its page."""
+    """Return the basebackup's LSN.
+
+    The control file says where the next record begins, which is after a page's header if the last record filled its page.
+    """
     redo = ControlFile.parse(members.control).checkpoint.redo
     page = Lsn(redo - redo % XLOG_BLCKSZ)
     return page if skip_page_header(page) == redo else redo
@@ -279,7 +282,7 @@ def _major_of(members: _Members) -> int:
 
 
 def _relations(members: _Members, data_checksums: bool) -> tuple[np.ndarray, np.ndarray]:
-    """Sizes and pushed pages of the forks that live in the block map: all but those of unlogged relations."""
+    """Return the sizes and pushed pages of the forks in the block map, which has all but those of unlogged relations."""
     sizes = block_map.parse_relation_sizes(members.sizes or b"")
     # pages rebuilt from WAL carry no checksum; where the cluster has them, the library computes them page by page
     pages = block_map.parse_catalog_pages(b"" if data_checksums else members.pages)
@@ -332,7 +335,7 @@ def _write(path: Path, pieces: Iterable[bytes]) -> None:
 
 
 def _write_sparse(path: Path, size: int, writes: list[tuple[int, bytes]]) -> None:
-    """A file of zeros with a few bytes in it."""
+    """Create a sparse file of zeros with a few bytes in it."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         os.ftruncate(descriptor, size)
@@ -343,7 +346,7 @@ def _write_sparse(path: Path, size: int, writes: list[tuple[int, bytes]]) -> Non
 
 
 def _pad_slrus(path: Path, start: FirstCheckpoint) -> None:
-    """Startup reads the SLRU pages of the next xid and multixact: each must exist, an unused one is all zeros."""
+    """Extend the SLRUs with zeros, because startup reads the pages of the next xid and multixact, which must exist."""
     for directory, page in start.slru_pages().items():
         name = path / directory / f"{page // 32:04X}"
         size = (page % 32 + 1) * block_map.BLOCK_SIZE
@@ -356,7 +359,10 @@ def _pad_slrus(path: Path, start: FirstCheckpoint) -> None:
 
 
 def _place_lazy_segments(directory: Path, numbers: bytes) -> None:
-    """Placeholders that the library replaces (cache/reading/xact_status.c). Links are faster to make than files."""
+    """Create the placeholders that the library replaces (cache/reading/xact_status.c).
+
+    Links are faster to make than files.
+    """
     if len(numbers) % 4:
         raise ProtocolViolation(f"{LAZY_XACT} in the basebackup has {len(numbers)} bytes, not a multiple of 4")
     names = [f"{directory}/{number:04X}" for number in np.frombuffer(numbers, "<u4").tolist()]

@@ -26,7 +26,10 @@ def _bytes_max(effective_cache_size: str | None) -> int:
 
 
 def list_smallest(sizes: np.ndarray, effective_cache_size: str | None) -> bytes:
-    """Such rows for whole relations, as many as fit. Small ones come first: their pages are the likeliest to be read."""
+    """List as many whole relations as fit, in the format of ``list_hot_pages``.
+
+    Small ones come first, because their pages are the likeliest to be read.
+    """
     rows = sizes[(sizes["fork"] == MAIN_FORK) & (sizes["nblocks"] > 0)]
     rows = rows[np.argsort(rows["nblocks"], kind="stable")]
     ends = np.minimum(np.cumsum(rows["nblocks"], dtype=np.int64), _bytes_max(effective_cache_size) // BLOCK_SIZE)
@@ -36,7 +39,7 @@ def list_smallest(sizes: np.ndarray, effective_cache_size: str | None) -> bytes:
 
 
 def list_hot_pages(cache: LocalForks, effective_cache_size: str | None) -> bytes | None:
-    """Rows of tablespace, database, relation, first block and count, for at most the memory that the endpoint has for caching.
+    """Return rows of tablespace, database, relation, first block and count, for at most the endpoint's cache memory.
 
     None for a cache that is not worth it; the list of an earlier stop then stays.
     """

@@ -43,7 +43,7 @@ async def fetch_basebackup(
     spool: Path | None = None,
     options: Sequence[str] = (),
 ) -> bytes:
-    """The tar of the basebackup at ``lsn``, or at the last that the pageserver has ingested, unpacked.
+    """Return the uncompressed tar of the basebackup at ``lsn``, or at the last LSN that the pageserver has ingested.
 
     Tries for a while; raises NeonError with the last failure.
     With ``spool``, the SLRU segments are written to that directory instead.

@@ -145,7 +145,7 @@ def _resize(path: str, has: int, blocks: int) -> None:
 
 
 def find_parked(pgdata: Path, ttid: TenantTimelineId) -> ParkedFiles | None:
-    """The files that wait for this start, if there are any of this timeline. No later start finds them."""
+    """Claim this timeline's parked files, if there are any. No later start finds them."""
     place = _place(pgdata)
     try:
         note = (place / _NOTE).read_bytes()

@@ -32,7 +32,7 @@ class Preparation:
         self._spec, self._pgdata, self._times = spec, pgdata, times
 
     async def beside(self, election: Awaitable[Lsn], parked: ParkedFiles | None = None) -> DataDirectory:
-        """The directory at the LSN that the election gives. Raises NeonError, OSError."""
+        """Build the data directory during the election, and return it at the elected LSN. Raises NeonError, OSError."""
         guess = asyncio.create_task(self._guess(parked))
         try:
             lsn = await election
@@ -53,7 +53,10 @@ class Preparation:
             return None
 
     async def at(self, lsn: Lsn | None, patience_s: float = PATIENCE_S, parked: ParkedFiles | None = None) -> DataDirectory:
-        """The directory at this LSN, or at the pageserver's latest; a replica's may be later. Raises NeonError, OSError."""
+        """Build the data directory at this LSN, or at the pageserver's latest.
+
+        A replica's may be later. Raises NeonError, OSError.
+        """
         spec, pgdata, times, started = self._spec, self._pgdata, self._times, time.monotonic()
         where = "the latest LSN" if lsn is None else format_lsn(lsn)
         log.info("taking the basebackup at %s from pageserver %s:%d", where, spec.pageserver.host, spec.pageserver.port)

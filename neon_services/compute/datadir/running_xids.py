@@ -27,7 +27,10 @@ _MASK32 = 0xFFFF_FFFF
 
 
 def running_at_start(pg_xact: Path, control: ControlFile, known: OpenTransactions, prepared: Iterable[bytes]) -> Running:
-    """``prepared`` are the files of pg_twophase. Raises NeonError when there are too many, OSError."""
+    """Return the transactions that are open at the start.
+
+    ``prepared`` are the files of pg_twophase. Raises NeonError if there are too many, and OSError.
+    """
     checkpoint, end = control.checkpoint, control.checkpoint.next_full_xid
     entries = np.concatenate([known.entries, *map(_entries_of_prepared, prepared)])
     prepared_xids = np.concatenate([entries[name][len(known.entries) :] for name in ("xid", "number")])
@@ -68,7 +71,10 @@ def _refuse_above(limit: int, xids: np.ndarray) -> None:
 
 
 def _entries_of_prepared(state: bytes) -> np.ndarray:
-    """The transaction as a subtransaction of itself, so that one without any has an entry, too."""
+    """Return a prepared transaction's entries.
+
+    It counts as its own subtransaction, so that one without any has an entry, too.
+    """
     prepare = parse_prepare(state)
     entries = np.zeros(1 + len(prepare.subxacts), ENTRY)
     entries["xid"], entries["number"] = prepare.twophase_xid, (prepare.twophase_xid, *prepare.subxacts)
@@ -80,7 +86,7 @@ def _age(xids: np.ndarray, next_full_xid: int) -> np.ndarray:
 
 
 def _latest_completed(open_xids: np.ndarray, next_full_xid: int) -> int:
-    """The newest xid before the next one that is not open."""
+    """Return the newest xid before the next one that is not open."""
     candidates = (next_full_xid - 1 - np.arange(len(open_xids) + 1 + _FIRST_NORMAL)) & _MASK32
     return int(candidates[(candidates >= _FIRST_NORMAL) & ~np.isin(candidates, open_xids)][0])
 

@@ -26,7 +26,7 @@ class SlruSpool(io.BytesIO):
     """Takes a tar stream in any pieces. Its value is the same tar without the members that it has put into ``directory``."""
 
     def __init__(self, directory: Path) -> None:
-        """Replaces ``directory``. Raises OSError."""
+        """Replace ``directory`` with an empty one. Raises OSError."""
         super().__init__()
         if directory.exists():
             shutil.rmtree(directory)

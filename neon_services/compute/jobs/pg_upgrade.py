@@ -106,7 +106,7 @@ class PgUpgrade:
         return Server(str(self._work), _PORT, cluster.major, self._superuser)
 
     async def _initdb(self, install_user: str) -> None:
-        """pg_upgrade replaces the encoding and the locale by the old cluster's."""
+        """Create the new cluster. pg_upgrade later replaces its encoding and locale by the old cluster's."""
         options = ["--no-sync", "--auth=trust", "--encoding=utf8", "--locale=C.UTF-8", f"--username={install_user}"]
         if postgres_major(self.new.major).initdb_enables_checksums:
             options.append("--no-data-checksums")
@@ -174,7 +174,10 @@ async def _count(server: Server, session: Session, origins: int) -> Counts:
 
 
 def _refuse_archiving(system_settings: Mapping[str, str]) -> None:
-    """The upgraded data are another cluster, whose segments could replace those in the archive. So they start without one."""
+    """Raise Objection if the branch archives its WAL.
+
+    The upgraded data are another cluster, whose segments could replace those in the archive, so they start without one.
+    """
     if is_archiving(system_settings.get("archive_mode")):
         raise Objection(
             "the branch archives its WAL, and the upgraded data cannot continue that archive: run ALTER SYSTEM RESET"
@@ -189,7 +192,7 @@ def _refuse_replication(slots: list[str], subscriptions: list[str], origins: lis
 
 
 def report(output: str, work: Path) -> str:
-    """A program's complaint, with the contents of the files that it points to, which the client cannot read."""
+    """Return a program's complaint, with the contents of the files that it points to, which the client cannot read."""
     lines = output.splitlines()
     passed = max((number for number, line in enumerate(lines) if line.endswith(" ok")), default=-1)
     text = "\n".join(line for line in lines[passed + 1 :] if line.strip("-* ") not in ("", "failure", "Failure, exiting"))

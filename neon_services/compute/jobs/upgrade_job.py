@@ -90,7 +90,7 @@ class UpgradeJob:
 
 
 def _sort_out(data: Path) -> tuple[list[str], list[str]]:
-    """The files that the new major has made, and the placeholders. Raises Objection."""
+    """Return the files that the new major has made, and the placeholders. Raises Objection."""
     names = sorted(filter(STORED_FILE.fullmatch, (str(path.relative_to(data)) for path in data.rglob("*"))))
     transferred = {name for name in names if (data / name).stat().st_nlink > 1}
     if written := [name for name in transferred if (data / name).stat().st_size]:

@@ -34,7 +34,7 @@ class Counts:
 
 
 def taken_settings(of_endpoint: Mapping[str, str], of_system: Mapping[str, str]) -> dict[str, str]:
-    """The branch's libraries with their settings, and what else decides whether a definition can be restored.
+    """Return the branch's libraries with their settings, and what else decides whether a definition can be restored.
 
     ``of_system``: as ``read_system_settings`` returns them, with a character for each byte.
     """
@@ -44,7 +44,10 @@ def taken_settings(of_endpoint: Mapping[str, str], of_system: Mapping[str, str])
 
 
 def server_settings(major: int, counts: Counts, control: ControlFile | None = None) -> dict[str, str]:
-    """``control``: of a cluster that may have prepared transactions, which take their locks again at its start."""
+    """Return the settings of one of pg_upgrade's servers.
+
+    ``control`` is that of a cluster that may have prepared transactions, which take their locks again at its start.
+    """
     connections = max(_CONNECTIONS, control.max_connections) if control else _CONNECTIONS
     locks = control.max_locks_per_xact if control else _LOCKS
     return _FIXED | {

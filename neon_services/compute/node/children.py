@@ -39,7 +39,7 @@ def _runs_on(pid: int, pgdata: Path) -> bool:
 
 
 def _orphan_pid(pgdata: Path) -> int | None:
-    """The living postmaster of this data directory."""
+    """Return the pid of this data directory's live postmaster, or None."""
     try:
         pid = int((pgdata / "postmaster.pid").read_text().split("\n", 1)[0])
     except (OSError, ValueError):

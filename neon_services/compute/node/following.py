@@ -30,7 +30,10 @@ def _options(spec: ComputeSpec) -> str:
 
 
 def primary_conninfo(spec: ComputeSpec, first: str | None, system_id: int, base_lsn: Lsn, passfile: Path) -> str:
-    """libpq tries the safekeepers in order, beginning with ``first``. Owners can read this, so the token is in a file."""
+    """Return a replica's primary_conninfo, in which libpq tries the safekeepers in order, beginning with ``first``.
+
+    Owners can read this setting, so the token is in a file.
+    """
     ordered = sorted(spec.safekeepers, key=lambda address: address != first)
     hosts, ports = zip(*(parse_host_port(address, what="safekeeper") for address in ordered), strict=True)
     return make_conninfo(
@@ -82,7 +85,7 @@ async def ask_commit_lsns(spec: ComputeSpec, patience_s: float = LOOK_EVERY_S) -
 
 
 async def last_commit(spec: ComputeSpec) -> Lsn:
-    """A committed LSN that includes every commit which was acknowledged before the call. Raises NeonError.
+    """Return a committed LSN that includes every commit which was acknowledged before the call. Raises NeonError.
 
     A client learns of its commit before the safekeepers do. If the primary crashes in between, only the next one tells them.
     """
@@ -107,7 +110,7 @@ async def last_commit(spec: ComputeSpec) -> Lsn:
 
 
 async def find_source(spec: ComputeSpec, lsn: Lsn) -> str:
-    """The first safekeeper that can stream WAL up to this LSN. Waits for one."""
+    """Wait for a safekeeper that can stream WAL up to this LSN, and return the first."""
 
     async def wait_at(address: str) -> str:
         while not (found := await _ask_position(spec, address, LOOK_EVERY_S)) or found.commit_lsn < lsn:  # noqa: ASYNC110
@@ -130,7 +133,7 @@ class Lag:
         self.bytes = 0
 
     def note(self, commit_lsn: Lsn, replay_lsn: Lsn, now_s: float) -> None:
-        """``commit_lsn`` was asked for first."""
+        """Record a reading of the lag. ``commit_lsn`` must have been read before ``replay_lsn``."""
         if not self._behind or (commit_lsn > self._behind[-1][1] and len(self._behind) < _SAMPLES_MAX):
             self._behind.append((now_s, commit_lsn))
         while self._behind and self._behind[0][1] <= replay_lsn:

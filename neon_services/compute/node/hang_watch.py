@@ -46,7 +46,10 @@ async def _is_answered(socket: Path) -> bool:
 
 
 async def _accepts(pid: int, socket: Path) -> bool:
-    """Takes one period. A superuser may have removed the socket, which is no hang."""
+    """Return, after one period, whether the postmaster accepts connections.
+
+    A superuser may have removed the socket, which is no hang.
+    """
     if _WAITS_FOR_CLIENTS.match(read_proc(pid, "wchan")):
         return await asyncio.sleep(PERIOD_S, result=True)
     is_answered, _ = await asyncio.gather(_is_answered(socket), asyncio.sleep(PERIOD_S))

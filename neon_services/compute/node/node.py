@@ -78,7 +78,7 @@ _SLOTS_PATIENCE_S = _HOT_LIST_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class ComputeOptions:
-    """The command line."""
+    """The options of compute_ctl's command line."""
 
     pgdata: Path
     pgbin: str
@@ -159,7 +159,7 @@ class ComputeNode:
 
     @property
     def stopped_by_http(self) -> bool:
-        """Whether somebody waits for the answer to ``POST /terminate``."""
+        """Return whether the stop came by ``POST /terminate``, whose caller waits for the answer."""
         return self._stop.done() and self._stop.result().by_http
 
     @property
@@ -311,7 +311,7 @@ class ComputeNode:
         return SUPERSEDED if self._proposer.superseded else 1
 
     async def _interrupted_start(self) -> int:
-        """A request to stop, or the walproposer's end, came first."""
+        """End a start that a stop request or the walproposer's exit has interrupted, and return the exit code."""
         if self._stop.done():
             log.info("asked to stop while starting")
             if self._attached:  # it serves already: clients may have commits
@@ -331,7 +331,7 @@ class ComputeNode:
             self.status.change(Status.TERMINATED)
 
     async def _serve(self) -> int:
-        """Postgres runs: wait for whatever ends it."""
+        """Wait for whatever ends the running Postgres, and return the exit code."""
         proposer = None
         while proposer is not self._proposer:  # another one may have taken over
             proposer = self._proposer
@@ -459,7 +459,10 @@ class ComputeNode:
         )
 
     def _leave_sources_archive_alone(self) -> bool:
-        """Whether ALTER SYSTEM had to lose settings. The pageserver does this for a new timeline, but not for a kept branch."""
+        """Drop ALTER SYSTEM's archive settings at a takeover, and return whether there were any.
+
+        The pageserver does this for a new timeline, but not for a kept branch.
+        """
         before = self._system_settings
         if any(change.action == "take_over" for change in self.spec.catalog_changes):
             self._system_settings = {name: value for name, value in before.items() if name not in ARCHIVE_SETTINGS}
@@ -545,7 +548,10 @@ class ComputeNode:
         return self.options.pgdata.with_name(f"{self.options.pgdata.name}.token")
 
     def _write_token(self, spec: ComputeSpec) -> None:
-        """Postgres and the walproposer read it for each connection, so that they can have another one while they run."""
+        """Write the storage token's file.
+
+        Postgres and the walproposer read it for each connection, so the token can change while they run.
+        """
         self._write_file(str(self._token_file), spec.storage_auth_token or "")
 
     def _write_file(self, name: str, text: str) -> None:

@@ -83,7 +83,7 @@ class Pooler:
             return self._port
 
     async def verifier(self, server: Server, role: str) -> str:
-        """The role's SCRAM verifier; "" for an MD5 password. Raises NeonError.
+        """Return the role's SCRAM verifier, or "" for an MD5 password. Raises NeonError.
 
         A role without one gets a mock with the salt that Postgres would show, so a client cannot tell which roles exist.
         """
@@ -104,7 +104,11 @@ class Pooler:
             await self._renew(server)
 
     def note_stale_plan(self) -> None:
-        """A prepared statement no longer fits its table, or idle backends block a statement: replace them. For any thread."""
+        """Schedule the replacement of the pooler's backends.
+
+        This is safe in any thread. It is needed when a prepared statement no longer fits its table, or idle backends block a
+        statement.
+        """
         if self._runs:
             self._loop.call_soon_threadsafe(self._has_stale_plans.set)
 

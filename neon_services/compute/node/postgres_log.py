@@ -17,7 +17,10 @@ class PostgresLog:
     """A pipe for the server's standard error. A thread empties it, so that a busy event loop never holds up a backend."""
 
     def __init__(self, on_stale_plan: Callable[[], object] = lambda: None) -> None:
-        """``on_stale_plan`` is called in the thread when the pooler's backends have to be replaced."""
+        """Start the thread that passes the log on.
+
+        It calls ``on_stale_plan`` when the pooler's backends have to be replaced.
+        """
         self._on_stale_plan = on_stale_plan
         self._reader, self.writer = os.pipe()
         self._tail = b""

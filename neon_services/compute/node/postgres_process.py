@@ -32,7 +32,7 @@ _STATUS_LINE = 7
 
 
 def server_version(binary: str) -> int:
-    """The version of a server binary, like 150020. Raises ConfigError when it is none."""
+    """Return the version of a server binary, like 150020. Raises ConfigError when it is none."""
     text = server_version_text(binary)
     match = re.search(r"(\d+)\.(\d+)", text)
     if not match:
@@ -122,7 +122,10 @@ class PostgresProcess:
         self._signal(signal.SIGHUP)
 
     async def stop(self, mode: str) -> int:
-        """``fast``: end sessions, write the shutdown checkpoint, send all WAL; ``immediate``: end at once. Its exit code."""
+        """Stop Postgres, and return its exit code.
+
+        ``fast`` ends sessions, writes the shutdown checkpoint and sends all WAL, and ``immediate`` ends at once.
+        """
         if self._process is None:
             return 0
         if mode == "fast":

@@ -116,7 +116,7 @@ class ReadOnlyNode(ComputeNode):
         """Do nothing: a read-only compute has no walproposer, and gets its safekeepers through its Postgres settings."""
 
     async def _apply_spec(self, spec: ComputeSpec) -> None:
-        """Roles and databases come from the primary."""
+        """Do nothing: a read-only compute gets its roles and databases from the primary."""
 
     async def _keep_local_state(self, cache: object = None) -> None:
         """Do nothing: a read-only compute has no local state to write to the WAL."""
@@ -163,7 +163,7 @@ class ReadOnlyNode(ComputeNode):
         self._postgres.reload()
 
     async def _outgrown(self, session: Session) -> str | None:
-        """The setting at whose change replay has paused."""
+        """Return the setting at whose change replay has paused."""
         control = ControlFile.parse((self.options.pgdata / CONTROL_FILE).read_bytes())
         for name, least in standby_settings(control).items():
             if int((await column(session, f"SHOW {name}"))[0]) < least:

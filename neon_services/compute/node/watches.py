@@ -29,7 +29,7 @@ class Watches:
     """The watches of a compute. Each runs until ``cancel``, and is restarted when it fails."""
 
     def __init__(self, pgdata: Path, fail: Callable[[str], object], stop: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """``fail`` records why the compute ends; ``stop`` stops Postgres at once."""
+        """Set up the watches. ``fail`` records why the compute ends, and ``stop`` stops Postgres at once."""
         self._pgdata, self._fail, self._stop = pgdata, fail, stop
         self._tasks: set[asyncio.Task[None]] = set()
         self.files_are_stale = False  #: the kernel has lost a write, so no later start may use the local files
@@ -45,7 +45,10 @@ class Watches:
             task.cancel()
 
     def disk(self) -> None:
-        """Changed pages that find no space block all sessions. The storage has them too, and a new start has an empty disk."""
+        """Start the watch that ends a compute which has filled its disk.
+
+        Changed pages that find no space block all sessions. The storage has them too, and a new start has an empty disk.
+        """
 
         async def watch() -> None:
             while True:
@@ -88,7 +91,7 @@ class Watches:
         self.spawn("the watch for differing pages", self._report_differences)
 
     async def _report_differences(self) -> None:
-        """Repeated, for an agent that has restarted."""
+        """Report periodically a page that differs on the pageserver. The report is repeated for an agent that has restarted."""
         reported = ""
         while True:
             await asyncio.sleep(_DIFFERENCE_PERIOD_S)

@@ -36,8 +36,6 @@ class AuditEvents(TypedDict):
 
 
 class AuditHandlers:
-    """The route."""
-
     def __init__(self, audit_log: AuditLog) -> None:
         self._log = audit_log
 

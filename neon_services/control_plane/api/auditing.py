@@ -35,7 +35,7 @@ class Auditing:
         self._seen: set[tuple[object, ...]] = set()
 
     def event(self, request: web.Request, state: State, key_id: str) -> Event | None:
-        """The event of a request that has just arrived; None when it is not audited."""
+        """Return the event of a request that has just arrived, or None when it is not audited."""
         if only_looks(request):
             return None
         caller, project_id = caller_of(state, key_id, 0), request.match_info.get("project", "")
@@ -103,7 +103,10 @@ class Auditing:
                     self._log.record(replace(event, outcome="failed" if any(one.error for one in known) else "succeeded"))
 
     def _is_repeated(self, what: tuple[object, ...]) -> bool:
-        """Requests that change nothing count once a minute, so that a client's loop cannot fill the bucket."""
+        """Return whether this request was already seen in this minute.
+
+        Requests that change nothing count once a minute, so that a client's loop cannot fill the bucket.
+        """
         if (minute := int(time.time() // 60)) != self._minute:
             self._minute, self._seen = minute, set()
         repeated = what in self._seen
@@ -125,12 +128,12 @@ def _granted(request: web.Request) -> str:
 
 
 def only_looks(request: web.Request) -> bool:
-    """Whether a request neither changes anything nor reveals a password."""
+    """Return whether a request neither changes anything nor reveals a password."""
     return request.method in ("GET", "HEAD") and not reveals(request)
 
 
 def reveals(request: web.Request) -> bool:
-    """Whether the answer to a request has a password."""
+    """Return whether the answer to a request has a password."""
     resource = request.match_info.route.resource  # not the path, which may end with any role's name
     return resource is not None and resource.canonical.endswith(_REVEALING)
 
@@ -140,7 +143,7 @@ def _storable(text: str) -> str:
 
 
 def _fields(body: Any) -> Iterator[str]:
-    """The names of the fields that a client has set, with the values of switches and roles."""
+    """Yield the names of the fields that a client has set, with the values of switches and roles."""
     for field in fields_of(type(body)):
         value = getattr(body, field.name)
         if isinstance(value, msgspec.Struct):

@@ -22,7 +22,10 @@ _PORT = re.compile(r":([0-9]{1,5})$")
 
 
 def cookie_name(request: web.Request) -> str:
-    """A development cluster has no TLS, and several of them share the cookies of one host name."""
+    """Return the name of the session cookie.
+
+    A development cluster has no TLS, and several of them share the cookies of one host name.
+    """
     host = request.headers.get("Host", "")
     if not _LOOPBACK.fullmatch(host) and CLEARTEXT_HEADER not in request.headers:
         return SECURE_COOKIE
@@ -36,20 +39,20 @@ def session_hash(cookie: str, csrf_token: str) -> str:
 
 
 def session_of(request: web.Request) -> str | None:
-    """The hash of the session that a request claims; None when it does not use one."""
+    """Return the hash of the session that a request claims, or None when it does not use one."""
     if "Authorization" in request.headers or (cookie := request.cookies.get(cookie_name(request))) is None:
         return None
     return session_hash(cookie, request.headers.get("X-CSRF-Token", ""))
 
 
 def bearer_hash(request: web.Request) -> str:
-    """The hash of the request's API key or token of the CLI; "" without one."""
+    """Return the hash of the request's API key or CLI token, or "" without one."""
     kind, _, secret = request.headers.get("Authorization", "").partition(" ")
     return api_key_hash(secret.strip()) if kind.lower() == "bearer" and secret.isascii() else ""
 
 
 def authenticate(request: web.Request, state: State) -> str:
-    """The ID of the request's key or user. Raises Refused."""
+    """Return the ID of the request's key or user. Raises Refused."""
     keys, users, now = all_keys(state), dict.items(state.users), time.time()
     if (session := session_of(request)) is not None:
         holders: list[tuple[str, ApiKey | User]] = [*keys.items(), *users]

@@ -41,7 +41,7 @@ def _branch_of(request: web.Request, project: Project) -> str:
 
 
 def project_of(request: web.Request) -> Project:
-    """The project of the path, as it was when the request arrived. Raises Missing."""
+    """Return the path's project as it was when the request arrived. Raises Missing."""
     return request[STATE].project(request.match_info["project"])
 
 
@@ -57,14 +57,14 @@ def require_use(request: web.Request, branch_id: str, *, may_be_masked: bool = F
 
 
 def is_read_only(request: web.Request) -> bool:
-    """Whether the caller has a read-only key, or is at most a viewer of the path's project."""
+    """Return whether the caller has a read-only key, or is at most a viewer of the path's project."""
     caller, project_id = request[CALLER], request.match_info.get("project", "")
     level = caller.level_in(project_id, request[STATE].projects.get(project_id))
     return bool(caller.key and caller.key.read_only) or not covers(level, "developer")
 
 
 def may_read_log(request: web.Request, endpoint_id: str) -> bool:
-    """Whether an endpoint's log has nothing of a branch that is closed to the caller."""
+    """Return whether an endpoint's log has nothing of a branch that is closed to the caller."""
     project = project_of(request)
     is_owner = covers(request[CALLER].level_in(request.match_info["project"], project), "owner")
     return is_owner or not project.endpoint(endpoint_id).has_closed_log
@@ -77,5 +77,5 @@ def require_delegation(request: web.Request, action: str) -> None:
 
 
 def default_branch(request: web.Request) -> str:
-    """The branch that a request means when it names none."""
+    """Return the branch that a request means when it names none."""
     return request[CALLER].branch or project_of(request).default_branch()

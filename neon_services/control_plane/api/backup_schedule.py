@@ -37,8 +37,6 @@ class ScheduleBody(msgspec.Struct):
 
 
 class ScheduleHandlers:
-    """The routes."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 

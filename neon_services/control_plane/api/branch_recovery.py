@@ -24,8 +24,6 @@ class RecoveryBody(msgspec.Struct):
 
 
 class BranchRecoveryHandlers:
-    """The route."""
-
     def __init__(self, services: Services, branches: BranchHandlers, endpoints: EndpointHandlers) -> None:
         self._services, self._branches, self._endpoints = services, branches, endpoints
 

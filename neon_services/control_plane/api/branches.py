@@ -90,7 +90,7 @@ class BranchChange(msgspec.Struct):
 
 
 class BranchChangeBody(msgspec.Struct):
-    """The body of PATCH."""
+    """The request to update a branch."""
 
     branch: BranchChange
 
@@ -157,8 +157,6 @@ def _time_to_live(expires_at: float) -> int:
 
 
 class BranchHandlers:
-    """The routes of branches."""
-
     def __init__(self, services: Services, endpoints: EndpointHandlers) -> None:
         self._services = services
         self._endpoints = endpoints
@@ -180,7 +178,7 @@ class BranchHandlers:
     async def point(
         self, project_id: str, branch_id: str, lsn: str | None, moment: str | None, *, only_rows: bool = False
     ) -> Point:
-        """A point of a branch's history that is there and stays for now. Raises Refused.
+        """Resolve an LSN or a time to a point of the branch's history that exists and is retained for now. Raises Refused.
 
         With ``only_rows``, a logical follower's other data need not fit the rows of its tables there.
         """
@@ -360,7 +358,10 @@ class BranchHandlers:
         return branch_id, endpoint_ids, operations, catalog
 
     def _uris(self, endpoint_id: str, catalog: Catalog, caller: Caller, fallback: str) -> list[resources.Connection]:
-        """``fallback``: the role for databases of an outside Postgres, whose passwords the API does not know."""
+        """Return the connection URIs of a branch.
+
+        ``fallback`` is the role for databases of an outside Postgres, whose passwords the API does not know.
+        """
         owners = {name: database.owner for name, database in catalog.databases.items()}
         superusers = [name for name, role in catalog.public_roles.items() if role.superuser and role.password]
         if superusers and not owners:  # the project was made for a superuser who works in the default database

@@ -37,7 +37,7 @@ class RoleWish(msgspec.Struct):
 
 
 class RoleBody(msgspec.Struct):
-    """The body of POST."""
+    """The request to create a role."""
 
     role: RoleWish
 
@@ -50,7 +50,7 @@ class DatabaseWish(msgspec.Struct):
 
 
 class DatabaseBody(msgspec.Struct):
-    """The body of POST and PATCH."""
+    """The request to create or update a database."""
 
     database: DatabaseWish
 
@@ -84,14 +84,14 @@ class DatabaseResult(OneDatabase, resources.Operations):
 
 
 def check_name(text: str, what: str) -> str:
-    """A name for people. Raises Refused."""
+    """Validate and return a display name. Raises Refused."""
     if not text.strip() or len(text) > _NAME_MAX or not text.isprintable():
         raise Refused(422, f"the {what} must have 1 to {_NAME_MAX} printable characters, not {text[:40]!r}")
     return text
 
 
 def check_identifier(text: str, what: str) -> str:
-    """A name for Postgres. Raises Refused."""
+    """Validate and return the name of a Postgres role or database. Raises Refused."""
     if not text or len(text.encode()) > _IDENTIFIER_MAX_BYTES or not text.isprintable():
         raise Refused(422, f"the {what} must have 1 to {_IDENTIFIER_MAX_BYTES} bytes of printable text, not {text[:40]!r}")
     if text.lower() in _RESERVED or text.startswith("pg_") or is_personal(text):
@@ -120,7 +120,7 @@ def add_database(branch: Branch, name: str, owner: str) -> None:
 
 
 def _check_password_access(caller: Caller, name: str, role: Role, *, read_only: bool) -> None:
-    """Whether the caller may have a role's password: it opens what the role may do. Raises Refused."""
+    """Raise Refused unless the caller may have a role's password, which gives all rights of the role."""
     if read_only:
         holder = caller.key.name if caller.key else caller.name
         raise Refused(403, f"the API key {holder!r} may only read, and a password would give write access")
@@ -132,7 +132,7 @@ def _check_password_access(caller: Caller, name: str, role: Role, *, read_only: 
 
 
 def _stored_password(name: str, role: Role, seal: PasswordSeal) -> str:
-    """A password that logs in. Raises Refused."""
+    """Return the role's stored password. Raises Refused if none is stored that logs in."""
     password = known_password(name, role, seal)
     if password is None:
         raise Refused(412, f"the password of role {name} is not stored, or SQL has changed it: reset it to get a new one")
@@ -140,7 +140,7 @@ def _stored_password(name: str, role: Role, seal: PasswordSeal) -> str:
 
 
 def may_know(request: web.Request, branch_id: str, name: str, password: str, seal: PasswordSeal) -> bool:
-    """Whether the caller may use every branch that has this password.
+    """Return whether the caller may use every branch that has this password.
 
     A child has its parent's if the project shares passwords, or if a release before 0.8.0 has created the child.
     """
@@ -154,7 +154,7 @@ def may_know(request: web.Request, branch_id: str, name: str, password: str, sea
 
 
 async def reveal(services: Services, request: web.Request, branch_id: str, name: str, role: Role) -> str:
-    """A password that logs in, if the caller may have it. Raises Refused, NodeError."""
+    """Return a password that logs in as the role, if the caller may have it. Raises Refused, NodeError."""
     _check_password_access(request[CALLER], name, role, read_only=is_read_only(request))
     role = await with_own_password(services, request.match_info["project"], branch_id, name, role)
     password = _stored_password(name, role, services.seal)

@@ -83,7 +83,7 @@ async def change_catalog(
 
 
 async def with_own_password(services: Services, project_id: str, branch_id: str, name: str, role: Role) -> Role:
-    """The role with a password, if a copy has left its password unassigned. Raises Refused, NodeError.
+    """Return the role, first giving it a password if a copy has left it unassigned. Raises Refused, NodeError.
 
     Concurrent requests all get the password that the log has first.
     """

@@ -29,8 +29,6 @@ class Cluster(TypedDict):
 
 
 class ClusterHandlers:
-    """The routes."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 

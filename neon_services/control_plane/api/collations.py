@@ -20,8 +20,6 @@ class RefreshBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class CollationHandlers:
-    """The routes."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 

@@ -50,8 +50,6 @@ class ConsumptionHistory(TypedDict):
 
 
 class ConsumptionHandlers:
-    """The route."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 

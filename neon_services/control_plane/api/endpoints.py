@@ -57,7 +57,7 @@ class EndpointWish(EndpointSettings):
 
 
 class EndpointBody(msgspec.Struct):
-    """The body of POST and PATCH."""
+    """The request to create or update an endpoint."""
 
     endpoint: EndpointWish
 
@@ -125,8 +125,6 @@ def add_endpoint(state: State, project: Project, endpoint_id: str, branch_id: st
 
 
 class EndpointHandlers:
-    """The routes of endpoints."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 
@@ -145,7 +143,7 @@ class EndpointHandlers:
         ]
 
     async def describe(self, project_id: str, ids: list[str]) -> list[resources.Endpoint]:
-        """Endpoints as they are now."""
+        """Return the endpoints as the API shows them, with their current states."""
         state = self._services.log.state
         project = state.project(project_id)
         seen = await self._services.computes.survey(state, project) if ids else {}

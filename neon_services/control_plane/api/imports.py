@@ -68,7 +68,7 @@ async def libraries_to_preload(
 
 
 def check_source(logins: Logins | None, survey: Survey | None, consent: Consent) -> list[str]:
-    """The warnings for a new project. Raises Refused."""
+    """Check a source's logins and survey, and return the warnings for the new project. Raises Refused."""
     if logins is None or survey is None:
         raise Refused(422, "neon-admin or a compute host runs an earlier release, which checks too little: finish the upgrade")
     if unknown := set(consent.allow_login) - {*logins.admitted, *logins.barred}:

@@ -19,7 +19,7 @@ from neon_services.protocols.row_history import Order
 
 
 class MaskedBranchBody(msgspec.Struct):
-    """The body of POST."""
+    """The request to create a masked branch."""
 
     branch_create: NewBranchBody = msgspec.field(default_factory=NewBranchBody)
     masking_rules: Annotated[list[Rule], about("They must cover every column. Defaults to the approved ones.")] = []
@@ -48,8 +48,6 @@ class MaskingStatus(TypedDict):
 
 
 class MaskingHandlers:
-    """The routes."""
-
     def __init__(self, branches: BranchHandlers) -> None:
         self._branches = branches
 

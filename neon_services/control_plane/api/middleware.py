@@ -83,7 +83,10 @@ class Access:
         request[_IS_ADMITTED] = True
 
     def _makes_a_branch(self, request: web.Request) -> bool:
-        """Preparing a decision is billed as a write, so only a key that is known already may cause that."""
+        """Return whether a known key asks for a new branch.
+
+        Preparing a decision is billed as a write, so only a key that is known already may cause that.
+        """
         resource = request.match_info.route.resource
         if self._log is None or request.method != "POST" or resource is None or not resource.canonical.endswith("/branches"):
             return False
@@ -138,7 +141,7 @@ def _error(request: web.Request, status: int, message: str, code: str = "") -> w
 
 
 async def read_body(request: web.Request, kind: type[B]) -> B:
-    """The request's body; an absent one is an empty object. Raises Refused that names the field."""
+    """Decode the request's body, taking an absent one for an empty object. Raises Refused, which names the field."""
     try:
         content = await request.read() or b"{}"
         body = request[BODY] = msgspec.json.decode(content, type=kind)
@@ -152,7 +155,7 @@ async def read_body(request: web.Request, kind: type[B]) -> B:
 
 
 def query_number(request: web.Request, name: str, default: int, maximum: int) -> int:
-    """A number of the query. Raises Refused."""
+    """Return a numeric query parameter. Raises Refused."""
     text = request.query.get(name)
     if text is None:
         return default
@@ -162,7 +165,7 @@ def query_number(request: web.Request, name: str, default: int, maximum: int) ->
 
 
 def query_flag(request: web.Request, name: str) -> bool:
-    """A switch of the query, off by default. Raises Refused."""
+    """Return a boolean query parameter, which defaults to false. Raises Refused."""
     text = request.query.get(name, "false")
     if text.lower() not in ("true", "false"):
         raise Refused(422, f"query parameter {name!r} must be true or false, not {text!r}")
@@ -170,7 +173,7 @@ def query_flag(request: web.Request, name: str) -> bool:
 
 
 def page_query(default: int, maximum: int) -> dict[str, Any]:
-    """The query parameters of a list, for its description."""
+    """Return the query parameters of a list, for its description."""
     return {
         "cursor": Annotated[str, about("From the pagination of the previous page.")],
         "limit": Annotated[int, about(f"Page size, from 1 to {maximum}. Defaults to {default}.")],
@@ -178,12 +181,12 @@ def page_query(default: int, maximum: int) -> dict[str, Any]:
 
 
 def format_time(seconds: float) -> str:
-    """RFC 3339."""
+    """Format a time as RFC 3339, in UTC."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def read_time(text: str, what: str, *, future: bool | None) -> float:
-    """A moment in seconds since 1970; with ``future=None`` on either side of now. Raises Refused."""
+    """Parse a time into seconds since 1970. With ``future=None`` it may be in the past or the future. Raises Refused."""
     try:
         moment = datetime.fromisoformat(text)
         if moment.tzinfo is None:

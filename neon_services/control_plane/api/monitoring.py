@@ -41,13 +41,14 @@ class Metrics(TypedDict):
 
 
 def without_passwords(lines: list[str]) -> list[str]:
-    """Postgres logs a failed statement whole, and a project-scoped key must not learn a superuser's password from that."""
+    """Redact the passwords in log lines.
+
+    Postgres logs a failed statement whole, and a project-scoped key must not learn a superuser's password from that.
+    """
     return _PASSWORD.sub(r"\1\2[redacted]", "\n".join(lines)).split("\n") if lines else []
 
 
 class MonitoringHandlers:
-    """The routes."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 

@@ -20,7 +20,7 @@ class Page:
 
 
 def page_of(keys: Mapping[str, Key], cursor: str | None, limit: int, *, descending: bool = True) -> Page:
-    """``keys``: the sort key of each object, by ID. Raises Refused."""
+    """Return the page after the cursor. ``keys`` has the sort key of each object, by ID. Raises Refused."""
     places = sorted(((key, name) for name, key in keys.items()), reverse=descending)
     if cursor and places:
         last = _place(cursor, keys)

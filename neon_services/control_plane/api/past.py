@@ -16,13 +16,13 @@ IDLE_TIMEOUT_S = 60
 
 
 class Past:
-    """Starts those computes."""
+    """Starts the computes that read a branch at a point of its past."""
 
     def __init__(self, services: Services, branches: BranchHandlers) -> None:
         self._services, self._branches = services, branches
 
     async def wake(self, project_id: str, branch_id: str, lsn: str | None, moment: str | None) -> dict[str, Any]:
-        """The agent's answer. Raises Refused, NodeError."""
+        """Start a compute at a point of the branch's past, and return the agent's answer. Raises Refused, NodeError."""
         point = await self._branches.point(project_id, branch_id, lsn, moment)
         state = self._services.log.state
         project = state.project(project_id)

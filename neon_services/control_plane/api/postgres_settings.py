@@ -32,7 +32,7 @@ _LAG_MIN_MB = 512
 
 
 async def configure(services: Services, project_id: str, what: str, change: Callable[[State], T]) -> T:
-    """``Services.change`` for a change that may create endpoints or alter their settings. Raises Refused, NodeError."""
+    """Run ``Services.change`` for a change that may create endpoints or alter their settings. Raises Refused, NodeError."""
     state = services.log.state
     change(trial := make_draft(state))
     project, before = trial.projects[project_id], _configurations(state.projects.get(project_id))
@@ -88,7 +88,7 @@ def _configurations(project: Project | None) -> dict[str, _Configuration]:
 
 
 async def _check(services: Services, wanted: _Configuration, old: dict[str, str]) -> set[str]:
-    """The settings that take a restart. Raises Refused with Postgres's reason."""
+    """Check the settings with Postgres, and return those that need a restart. Raises Refused with Postgres's reason."""
     settings, compute_units, pg_version = wanted
     allowed = {*services.preload_libraries, *DEFAULT_LIBRARIES, *old.get(PRELOAD, "").split(","), ""}
     if refused := next((name for name in settings[PRELOAD].split(",") if name not in allowed), None):

@@ -69,7 +69,7 @@ class ProjectWish(msgspec.Struct):
 
 
 class ProjectBody(msgspec.Struct):
-    """The body of POST and PATCH."""
+    """The request to create or update a project."""
 
     project: ProjectWish = msgspec.field(default_factory=ProjectWish)
 
@@ -130,7 +130,11 @@ class OneOperation(TypedDict):
 
 
 def _first_name(first: FirstBranch, name: str, what: str) -> str:
-    """Applications that were written for Postgres's container image log in as the superuser postgres. Raises Refused."""
+    """Validate the name of a first role or database.
+
+    Raises Refused. A superuser may be named postgres, because applications that were written for Postgres's container image log
+    in as that.
+    """
     return name if first.superuser and name == DEFAULT_DATABASE else check_identifier(name, what)
 
 
@@ -210,14 +214,15 @@ def _networks(allowed: Any) -> list[str]:
 
 
 def _operations(request: web.Request) -> dict[str, Operation]:
-    """A key for one branch also has to wait for the operations of deletions, whose branch is unknown."""
+    """Return the operations that the caller may see.
+
+    A key for one branch also has to wait for the operations of deletions, whose branch is unknown.
+    """
     project, sees = project_of(request), request[CALLER].sees
     return {i: one for i, one in project.operations.items() if one.branch not in project.branches or sees(project, one.branch)}
 
 
 class ProjectHandlers:
-    """The routes below ``/projects``."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 

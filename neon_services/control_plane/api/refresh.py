@@ -49,7 +49,7 @@ class RefreshRules(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class RefreshSchedule(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of PUT."""
+    """The schedule on which a masked or schema-only branch is refreshed."""
 
     interval_seconds: Annotated[
         Annotated[int, msgspec.Meta(ge=3600, le=366 * 86400)] | None, about("From now on. Null: never.")
@@ -94,7 +94,10 @@ class RefreshHandlers:
         return [web.post(f"{branch}/anonymize", self.refresh), web.put(f"{branch}/refresh_schedule", self.schedule)]
 
     def _authorized(self, request: web.Request, rules: list[Rule]) -> Masking:
-        """The key of a branch may refresh it under the approval, although it does not see the source."""
+        """Return the masking for a refresh that the caller may run.
+
+        The key of a branch may refresh it under the approval, although it does not see the source.
+        """
         project, branch_id = project_of(request), request.match_info["branch"]
         masking = _masking(project, branch_id, rules)
         if masking.approved_columns is None or rules:
@@ -135,7 +138,7 @@ class RefreshHandlers:
         return {"branch": self._branches.describe(project_id, branch_id), "operations": []}
 
     async def begin(self, project_id: str, branch_id: str, masking: Masking, creator: str) -> list[str]:
-        """The operations, which have finished if the copy is short. Raises Refused, NodeError."""
+        """Start a refresh, and return its operations, which have finished if the copy is short. Raises Refused, NodeError."""
         project = self._services.log.state.project(project_id)
         branch = project.branch(branch_id)
         check_unprotected(branch, "it cannot be refreshed")

@@ -42,7 +42,7 @@ class Front:
     port: int = 5432
 
     def host(self, endpoint_id: str) -> str:
-        """An endpoint's name."""
+        """Return an endpoint's host name."""
         return f"{endpoint_id}.{self.zone}"
 
     def uri(self, endpoint_id: str, role_name: str, password: str, database_name: str) -> str:
@@ -52,7 +52,7 @@ class Front:
         return f"postgresql://{login}@{netloc}/{quote(database_name, safe='')}?sslmode=require&channel_binding=require"
 
     def uris(self, endpoint_id: str, role_name: str, password: str, database_name: str) -> list[resources.Connection]:
-        """The list that comes with a new project or branch."""
+        """Return the connection URIs that come with a new project or branch."""
         parameters: resources.ConnectionParameters = {
             "database": database_name,
             "password": password,
@@ -65,7 +65,7 @@ class Front:
 
 
 def region() -> resources.Region:
-    """The one region that there is."""
+    """Return the cluster's only region."""
     return {"region_id": REGION, "name": "Your own servers", "default": True, "geo_lat": "", "geo_long": ""}
 
 
@@ -93,7 +93,7 @@ def _preload(found: Preload) -> dict[str, Any]:
 
 
 def project(project_id: str, found: Project, front: Front, usage: ProjectUsage | None = None) -> resources.Project:
-    """A Project. A new one has no ``usage``."""
+    """Return a project as the API shows it. A new project has no ``usage``."""
     usage, now = usage or ProjectUsage(), time.time()
     body: resources.Project = {
         **_counters(usage.total),
@@ -145,7 +145,7 @@ def project(project_id: str, found: Project, front: Front, usage: ProjectUsage |
 def branch(
     project_id: str, branch_id: str, found: Branch, owner: Project, usage: ProjectUsage | None = None, lost_objects: int = 0
 ) -> resources.Branch:
-    """A Branch. ``usage`` is that of its project."""
+    """Return a branch as the API shows it. ``usage`` is that of its project."""
     usage, root = usage or ProjectUsage(), owner.copied_root(found.timeline)
     (origin, copied_at), follow = origin_of(owner, found), owner.follow_of(branch_id)
     source = owner.branches.get(found.source)
@@ -192,7 +192,7 @@ def branch(
 
 
 def deleted_branch(project_id: str, branch_id: str, owner: Project) -> resources.Branch:
-    """A Branch that can be recovered."""
+    """Return a deleted but recoverable branch as the API shows it."""
     deleted = owner.deleted_branches[branch_id]
     recovery: resources.Recovery = {
         "deleted_at": format_time(deleted.deleted_at),
@@ -203,14 +203,13 @@ def deleted_branch(project_id: str, branch_id: str, owner: Project) -> resources
 
 
 def annotation(branch_id: str, found: Branch) -> resources.Annotation:
-    """The Annotation of a branch."""
     return {"object": {"type": "console/branch", "id": branch_id}, "value": found.annotations}
 
 
 def endpoint(
     project_id: str, endpoint_id: str, found: Endpoint, front: Front, seen: dict[str, Any] | None
 ) -> resources.Endpoint:
-    """An Endpoint. ``seen``: what its host says of it."""
+    """Return an endpoint as the API shows it. ``seen`` is its host's report on it."""
     running = {} if seen is None else seen
     preload = {"preload_libraries": _preload(found.preload)} if found.preload else {}
     pooler_problem = found.pooler_enabled and running.get("pooler_problem")
@@ -252,7 +251,6 @@ def endpoint(
 
 
 def snapshot(snapshot_id: str, found: Branch) -> resources.Snapshot:
-    """A Snapshot."""
     body: resources.Snapshot = {
         "id": snapshot_id,
         "name": found.name,
@@ -267,7 +265,7 @@ def snapshot(snapshot_id: str, found: Branch) -> resources.Snapshot:
 
 
 def role(branch_id: str, name: str, found: Role, password: str | None = None) -> resources.Role:
-    """A Role, with its password only when that is new."""
+    """Return a role as the API shows it, with its password only when that is new."""
     body: resources.Role = {
         "branch_id": branch_id,
         "name": name,
@@ -280,7 +278,6 @@ def role(branch_id: str, name: str, found: Role, password: str | None = None) ->
 
 
 def database(branch_id: str, name: str, found: Database) -> resources.Database:
-    """A Database."""
     return {
         "id": found.id,
         "branch_id": branch_id,
@@ -292,7 +289,6 @@ def database(branch_id: str, name: str, found: Database) -> resources.Database:
 
 
 def operation(project_id: str, operation_id: str, found: Operation) -> resources.Operation:
-    """An Operation."""
     ended = found.finished_at or found.created_at
     body: resources.Operation = {
         "id": operation_id,

@@ -25,14 +25,11 @@ from neon_services.ground.openapi import route
 
 
 class RestoreHandlers:
-    """The route."""
-
     def __init__(self, services: Services, branches: BranchHandlers) -> None:
         self._services = services
         self._branches = branches
 
     def routes(self) -> list[web.RouteDef]:
-        """The one."""
         return [web.post("/projects/{project}/branches/{branch}/restore", self.restore)]
 
     @route(role="developer", body=RestoreBody, errors=[409, 423])
@@ -81,7 +78,7 @@ class RestoreHandlers:
 
 
 def _check(project: Project, branch_id: str, wish: RestoreBody) -> Branch:
-    """The branch, if it may be restored like this. Raises Refused."""
+    """Return the branch if it may be restored as requested. Raises Refused."""
     branch, source = project.branch(branch_id), project.branch(wish.source_branch_id)
     project.refuse_if_following(branch_id, "it cannot be restored")
     if source.timeline not in (branch.timeline, *former_timelines(project, branch)):
@@ -106,7 +103,7 @@ async def complete_timeline(services: Services, project_id: str, branch_id: str)
 
 
 def present_state(project: Project, branch_id: str) -> Branch:
-    """A copy of a branch that is about to get another timeline."""
+    """Return a copy of the record of a branch that is about to get another timeline."""
     branch = project.branch(branch_id)
     before = msgspec.convert(msgspec.to_builtins(branch), Branch)
     before.former_timelines = former_timelines(project, branch)

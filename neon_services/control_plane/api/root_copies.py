@@ -50,13 +50,16 @@ class RootCopy:
         self._masking = rules if isinstance(rules, Masking) else Masking(rules)
 
     async def choose_passwords(self, copied: Catalog) -> Catalog:
-        """The catalog of the copy, which shares no password with the parent."""
+        """Return the catalog of the copy, which shares no password with the parent."""
         roles = await asyncio.to_thread(choose_passwords, copied.roles, {}, {}, self._services.seal, protected=True)
         self._catalog = Catalog(roles, copied.databases)
         return self._catalog
 
     def replace_child(self, state: State, project: Project, child: Branch) -> Branch:
-        """The branch for a draft, in place of the ordinary child, which becomes the source. Raises Refused, NoRoom."""
+        """Return the new branch for a draft, in place of the ordinary child, which becomes the source.
+
+        Raises Refused, NoRoom.
+        """
         if len(project.fillings()) >= COPIES_MAX:
             raise Refused(423, f"{COPIES_MAX} branches of this project are being copied: try again when one is ready")
         major, timeline_id, now = project.timeline_major(child.timeline), str(TimelineId.generate()), time.time()

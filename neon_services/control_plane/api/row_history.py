@@ -172,7 +172,8 @@ class RowHistoryHandlers:
         return await self._start(request, jobs, body, Order("transactions", {}, first, last, stretches, notes=notes))
 
     async def _period(self, jobs: HistoryJobs, last: Moment, lsn: str | None, since: str | None) -> tuple[list[Stretch], bool]:
-        """The branch's commits that ``last`` has, from an LSN or a time on, oldest first; and whether they reach back so far.
+        """Return the stretches of the branch's history from an LSN or a time up to ``last``, oldest first, and whether they
+        reach back so far.
 
         A restore from the branch's own history keeps the commits before its point, so the period continues there.
         """

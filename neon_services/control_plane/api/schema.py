@@ -41,7 +41,10 @@ class SchemaDiff(TypedDict):
 
 
 def without_credentials(dump: str) -> str:
-    """A superuser makes the dump, so it has the passwords of all subscriptions and user mappings."""
+    """Redact a dump's credentials.
+
+    A superuser makes the dump, so it has the passwords of all subscriptions and user mappings.
+    """
     kept, end = [], 0
     for match in _CREDENTIAL.finditer(dump):
         kept.append(dump[end : match.start(1)])
@@ -68,8 +71,6 @@ def unified_diff(base: str, this: str, name: str) -> str:
 
 
 class SchemaHandlers:
-    """The routes."""
-
     def __init__(self, services: Services, branches: BranchHandlers) -> None:
         self._services = services
         self._comparing = asyncio.Lock()

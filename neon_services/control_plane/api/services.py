@@ -97,7 +97,7 @@ class Services:
         return result
 
     def operations(self, project_id: str, ids: list[str]) -> list[resources.Operation]:
-        """The operations of an answer, as they are now."""
+        """Return the operations of an answer, as they are now."""
         project = self.log.state.projects.get(project_id)
         known = project.operations if project is not None else {}
         return [
@@ -111,7 +111,7 @@ class Services:
         return responses.branch(project_id, branch_id, found, project, self.usage.of(project_id), lost)
 
     async def catalog(self, project_id: str, branch_id: str, state: State | None = None) -> Catalog:
-        """The roles and databases that a branch has now. Raises Missing, NodeError."""
+        """Return the roles and databases that a branch has now. Raises Missing, NodeError."""
         state = state or self.log.state
         project = state.project(project_id)
         branch = project.branch(branch_id)

@@ -121,7 +121,7 @@ def _text(value: str | int | float | bool) -> str:
 
 
 def without_nulls(value: Any) -> Any:
-    """JSON as the log can keep it: a member that is null is one that is not there."""
+    """Remove the null members from JSON, because the control log treats a null member as absent."""
     if isinstance(value, dict):
         return {name: without_nulls(inner) for name, inner in value.items() if inner is not None}
     return value

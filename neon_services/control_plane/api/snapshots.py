@@ -45,7 +45,7 @@ class SnapshotChange(msgspec.Struct):
 
 
 class SnapshotBody(msgspec.Struct):
-    """The body of PATCH."""
+    """The request to update a snapshot."""
 
     snapshot: SnapshotChange
 
@@ -78,8 +78,6 @@ class SnapshotResult(resources.Operations):
 
 
 class SnapshotHandlers:
-    """The routes."""
-
     def __init__(self, services: Services, branches: BranchHandlers, endpoints: EndpointHandlers) -> None:
         self._services = services
         self._branches = branches
@@ -274,7 +272,7 @@ def _check_restores(project: Project, branch_id: str) -> Branch:
 
 
 def _keep_own_history(state: State, project: Project, branch_id: str) -> None:
-    """A finalized branch takes over another's history, so what it held under its own name becomes a deleted branch."""
+    """Keep a finalized branch's own history as a deleted branch, because it takes over another branch's history."""
     branch, now = _check_restores(project, branch_id), time.time()
     preview = present_state(project, branch_id)
     preview.former_timelines, preview.restores = history_until(project, branch, now), ""
@@ -287,7 +285,7 @@ def _keep_own_history(state: State, project: Project, branch_id: str) -> None:
 
 
 def _move_keys(state: State, old_id: str, branch_id: str) -> None:
-    """A key for one branch follows the name, or its requests would go on with the discarded data."""
+    """Move a branch's API keys along with its name, or their requests would go on with the discarded data."""
     for key_id in [i for i, key in dict.items(state.narrow_keys) if key.branch == old_id]:
         state.narrow_keys[key_id].branch = branch_id
 

@@ -18,7 +18,7 @@ fields_of: Callable[[type], tuple[msgspec.structs.FieldInfo, ...]] = functools.c
 
 
 def misspelled(decoded: object, given: object) -> Iterator[tuple[str, str]]:
-    """The unknown fields of the JSON value ``given`` that resemble an absent one, each with that name."""
+    """Yield each unknown field of the JSON value ``given`` that resembles an absent field, with that field's name."""
     if isinstance(decoded, list) and isinstance(given, list):
         for pair in zip(decoded, given, strict=True):
             yield from misspelled(*pair)

@@ -48,7 +48,10 @@ class UndoLogin:
         return self.request.match_info["project"]
 
     async def _password(self, branch_id: str) -> str:
-        """The stored one comes first, because a trial's branch has passwords of its own. Raises Refused."""
+        """Return the role's password.
+
+        Raises Refused. The stored password comes first, because a trial's branch has passwords of its own.
+        """
         services = self.services
         role = (await services.catalog(self._project_id, branch_id)).public_roles[self.role]
         if role.verifier != UNASSIGNED and known_password(self.role, role, services.seal) is None:
@@ -68,7 +71,7 @@ class UndoLogin:
             raise
 
     async def trial_branch(self, branches: BranchHandlers, parent_id: str, mark: str) -> str:
-        """A new child, whose endpoint is like the parent's. Raises Refused."""
+        """Create a child branch for a trial, with an endpoint like the parent's. Raises Refused."""
         await self._password(parent_id)  # a refusal leaves no branch behind
         project, wish = self.services.log.state.project(self._project_id), EndpointWish()
         if primary := project.endpoints.get(project.primary_of(parent_id) or ""):

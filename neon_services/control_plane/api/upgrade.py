@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 class UpgradeBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of POST."""
+    """The request to upgrade a branch to a newer Postgres major."""
 
     pg_version: Annotated[int, about("The new major.")]
     finalize: Annotated[bool, about("Upgrade the branch itself. Otherwise the result is a new branch with an endpoint.")] = (
@@ -53,14 +53,11 @@ class UpgradeResult(resources.Operations):
 
 
 class UpgradeHandlers:
-    """The route."""
-
     def __init__(self, services: Services, branches: BranchHandlers, endpoints: EndpointHandlers) -> None:
         self._services, self._branches, self._endpoints = services, branches, endpoints
         self._running: set[asyncio.Task[Refused | None]] = set()
 
     def routes(self) -> list[web.RouteDef]:
-        """The one."""
         return [web.post("/projects/{project}/branches/{branch}/upgrade", self.upgrade)]
 
     @route(role="admin", body=UpgradeBody, errors=[409, 423])  # pg_upgrade restores the schema as a superuser

@@ -36,6 +36,9 @@ async def _serve(request: web.Request) -> web.Response:
 
 
 def console_routes() -> list[web.RouteDef]:
-    """Reads the files now, because an upgrade may remove this release's directory while the process runs."""
+    """Return the console's routes.
+
+    The files are read now, because an upgrade may remove this release's directory while the process runs.
+    """
     _files()
     return [web.get("/console/{name:.*}", _serve)]

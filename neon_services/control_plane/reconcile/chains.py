@@ -22,7 +22,7 @@ SHARED_CHAIN_MIN = 8
 
 
 def to_detach(project: Project, now: float) -> str | None:
-    """A timeline whose nearest ancestors exist only for it, and have no history left that may be restored."""
+    """Return a timeline whose nearest ancestors exist only for it, and have no history left that may be restored."""
     if project.deleting or project.recoverable_until or project.fixed or project.upgrade or project.fillings():
         return None
     timelines = {i: one for i, one in project.timelines.items() if not one.deleted_at}

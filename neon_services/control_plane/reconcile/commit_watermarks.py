@@ -40,7 +40,7 @@ class Notes(msgspec.Struct):
     lost: dict[str, Note] = {}
 
     def before(self, timeline_id: str, lost_at: float) -> Note | None:
-        """The last note from before a timeline's loss."""
+        """Return the last note from before a timeline's loss."""
         notes = (self.latest.get(timeline_id), self.lost.get(timeline_id))
         return next((note for note in notes if note is not None and note.lost_at < lost_at), None)
 

@@ -102,7 +102,7 @@ class Diagnosis:
         return _PROMPT_S if self.log.is_behind or self.log.is_silent else _TIMEOUT_S
 
     async def _look(self, poll: StatusPoll, before: State, inventory: Inventory | None) -> Findings:
-        """``before``: the state from before the nodes listed what they have."""
+        """Poll the nodes and return the findings. ``before`` is the state from before the nodes listed what they hold."""
         state = self.log.state
         reports, of_endpoints, mirror = await asyncio.gather(
             poll.nodes(state, inventory), poll.endpoint_problems(state), poll.mirror(self.mirror_url)
@@ -165,7 +165,10 @@ class Diagnosis:
 
 
 def _placement(project: Project, earlier: Project | None) -> Placement:
-    """A node must have only what was its own both before and after it listed what it has."""
+    """Return where a project's data must be.
+
+    A node must have only what was assigned to it both before and after it listed what it holds.
+    """
     unwanted = set(project.unwanted_timelines())
     wanted = {i: timeline for i, timeline in project.timelines.items() if i not in unwanted}
     now, before = _settled(project), _settled(earlier) if earlier else {}
@@ -176,7 +179,7 @@ def _placement(project: Project, earlier: Project | None) -> Placement:
 
 
 def _settled(project: Project) -> dict[str, Sequence[int]]:
-    """The safekeepers of the timelines that are neither being created nor moved."""
+    """Return the safekeepers of the timelines that are neither being created nor moved."""
     return {
         i: one.safekeepers
         for i, one in project.timelines.items()
@@ -185,7 +188,10 @@ def _settled(project: Project) -> dict[str, Sequence[int]]:
 
 
 def _of_endpoints(state: State, reported: Mapping[tuple[str, str], Problem]) -> Iterator[Problem]:
-    """``reported`` is by host and endpoint. One fault of the storage gives many endpoints the same problem."""
+    """Yield the endpoints' problems, grouped, because one fault of the storage gives many endpoints the same problem.
+
+    ``reported`` is keyed by host and endpoint.
+    """
     endpoints: dict[tuple[str, Problem], list[str]] = defaultdict(list)
     for _, project in state.peek() if reported else ():
         for i, endpoint in project.endpoints.items():

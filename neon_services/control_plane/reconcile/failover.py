@@ -83,7 +83,7 @@ class Failover:
                 self._probes.count()
 
     def problems(self) -> list[Problem]:
-        """Broken links, witnesses that fail, and work that keeps moving."""
+        """Return the problems of broken links, failing witnesses, and work that keeps moving."""
         seen = self._probes.observe(self._log.state)
         return [*broken_links(seen, socket.gethostname()), *failing_witnesses(seen), *restless_work(seen)]
 
@@ -96,7 +96,10 @@ class Failover:
             self._reconciler.hurry()
 
     async def _confirm(self, state: State, health: Health) -> Health:
-        """The reconciler only drains and rebalances, and fills no pageserver that has a broken link or had one lately."""
+        """Return the pageservers' health for the reconciler, which only drains and rebalances.
+
+        It must fill no pageserver that has a broken link or had one recently.
+        """
         seen, calm_since = self._probes.observe(state), time.monotonic() - CALM_S
         fit = fit_pageservers(seen, list(state.safekeepers)) if seen.has_any_quorum else set()
         able = fit - await self._probes.without_bucket(state, fit)
@@ -157,7 +160,10 @@ class Failover:
                     yield from self._begin_move(jobs, project_id, project, endpoint_id, move)
 
     def _running(self, seen: Observations) -> Iterator[tuple[str, Project, str]]:
-        """The endpoints that should run. A host can stay lost for days, so this does not go through the suspended ones."""
+        """Yield the endpoints that should run.
+
+        A host can stay lost for days, so this does not go through the suspended ones.
+        """
         named = (ids for host in seen.hosts.values() for ids in (host.ports, host.expected, host.standbys))
         for endpoint_id in sorted(self._unstarted.union(*named) & self._project_of.keys()):
             project = seen.state.projects[self._project_of[endpoint_id]]
@@ -171,7 +177,10 @@ class Failover:
                 yield self._project_of[endpoint_id], project, endpoint_id
 
     async def _move_tenants(self, rescues: dict[str, tuple[Project, Move[int]]], jobs: Jobs) -> None:
-        """A pageserver that cannot read the bucket cannot take a tenant, and finds that out only when it is asked."""
+        """Fail over tenants to pageservers that can read the bucket.
+
+        A pageserver that cannot finds that out only when it is asked.
+        """
         candidates = {i for _, move in rescues.values() for group in move.targets for i in group}
         accused = {project.pageserver for project, move in rescues.values() if move.why == Fault.BUCKET.value}
         unable = await self._probes.without_bucket(self._log.state, candidates | accused)
@@ -212,7 +221,10 @@ class Failover:
         jobs.begin(f"failover of endpoint {endpoint_id}", partial(self._retry, project_id, endpoint_id))
 
     def _retry_starts(self, seen: Observations, jobs: Jobs) -> _Waits:
-        """A start after a move can fail because the storage has lost nodes too, or end with its control plane."""
+        """Retry the starts of moved endpoints.
+
+        Such a start can fail because the storage has lost nodes too, or end with its control plane.
+        """
         for endpoint_id in sorted(self._unstarted):
             project_id = self._project_of[endpoint_id]
             endpoint = seen.state.projects[project_id].endpoints[endpoint_id]
@@ -238,7 +250,10 @@ class Failover:
             await self._computes.wake(project_id, endpoint_id, state)
 
     async def _retry(self, project_id: str, endpoint_id: str) -> None:
-        """A promotion on a pageserver that is about to be replaced would lose the standby's cache."""
+        """Start the endpoint unless its pageserver is in doubt.
+
+        A promotion on a pageserver that is about to be replaced would lose the standby's cache.
+        """
         if not await self._probes.is_in_doubt(self._log.state, self._log.state.project(project_id).pageserver):
             await self._start(project_id, endpoint_id)
 
@@ -279,14 +294,14 @@ def _failovers(project: Project | None) -> set[float]:
 
 
 def _is_troubled(seen: Observations) -> bool:
-    """Whether any verdict could be a move or a wait."""
+    """Return whether any verdict could be a move or a wait."""
     nodes = (*seen.hosts.values(), *seen.pageservers.values())
     is_failing = any(not node.answers or node.fault or node.troubles or may_hang(node) for node in nodes)
     return is_failing or any(map(is_broken, (link for row in seen.rows.values() for link in row.values())))
 
 
 def _is_linked(seen: Observations, node_id: int) -> bool:
-    """Whether no witness misses this pageserver, nor this control plane."""
+    """Return whether every witness and this control plane reach the pageserver."""
     address = address_of(seen.state.pageservers[node_id])
     return not may_hang(seen.pageservers[node_id]) and all(is_usable(row.get(address)) for row in seen.rows.values())
 

@@ -56,7 +56,7 @@ class Status:
 
     @property
     def is_problem(self) -> bool:
-        """A copy may take any time."""
+        """Return whether the following has stopped or lags too far. A copy may take any time."""
         return self.state == "stopped" or (self.state != "copying" and self.lag_s > (_GRACE_S if self.message else _LAG_MAX_S))
 
 
@@ -155,7 +155,7 @@ class Following(Collector):
         return None
 
     async def _has_copy_branch(self, work: FreshCopyWork) -> bool:
-        """Whether the branches are as the next order needs them."""
+        """Return whether the branches are as the follower's next order needs them."""
         project, follow = work.project, work.follow
         branch = project.branches.get(follow.subscriber)
         if not project.is_following:
@@ -167,7 +167,7 @@ class Following(Collector):
         return branch is not None and project.timelines[branch.timeline].ready
 
     def _targets(self, project_id: str, project: Project, follow: Follow) -> set[str]:
-        """The hosts to one of which the follower is to move; none if it stays."""
+        """Return the hosts to which the follower may move, or none if it stays."""
         state, probes = self._log.state, self._followers.probes
         usable = set(usable_compute_hosts(state, project.pg_version)) - {follow.compute_host}
         host = state.compute_hosts.get(follow.compute_host)
@@ -178,14 +178,17 @@ class Following(Collector):
         return next((usable & group for group in groups if usable & group), set())
 
     async def _move(self, project_id: str, project: Project, follow: Follow, targets: set[str]) -> None:
-        """The new follower's election ends the old one, which the reconciler removes when its host answers."""
+        """Move the follower to another host.
+
+        The new follower's election fences the old one, which the reconciler removes when its host answers.
+        """
         state = self._log.state
         host = choose_compute_host(state, project.pg_version, but=frozenset(state.compute_hosts.keys() - targets))
         log.warning("the follower of project %s moves from compute host %s to %s", project_id, follow.compute_host, host)
         await self._change(project_id, follow, "moves", lambda _, draft: setattr(draft, "compute_host", host))
 
     async def _may_copy(self, project_id: str, project: Project, follow: Follow) -> bool:
-        """Whether the first copy has yet to be made. When the pageserver has it, the safekeepers get the timeline."""
+        """Return whether the first copy has yet to be made. When the pageserver has it, the safekeepers get the timeline."""
         state = self._log.state
         if follow.is_logical or project.attached_generation != project.generation:
             return False
@@ -255,7 +258,7 @@ class Following(Collector):
         return how_to_release(follow)
 
     async def _note_release(self, project_id: str, follow: Follow, report: Report) -> bool:
-        """Whether the source needs no further attempt."""
+        """Record that the source is released, and return whether it needs no further attempt."""
         if report.state != "ended" and not 0 < follow.ended_at < time.time() - RELEASE_S:
             return False
 
@@ -282,7 +285,7 @@ class Following(Collector):
             yield project_id, project, status_of(self._followers, project_id, project, follow)
 
     def findings(self) -> tuple[list[Problem], list[str]]:
-        """Problems and notes, for the cluster's status."""
+        """Return the followers' problems and notes for the cluster's status."""
         problems, notes = [], []
         for _, project, status in self._statuses():
             message = "".join(c if c.isprintable() else " " for c in status.message)  # it may quote the source

@@ -38,7 +38,7 @@ class FreshCopyWork:
         await self._decide("goes back to its last verified state", await self.way_back(report))
 
     async def way_back(self, report: Report) -> Callable[[State, Project, Follow], None]:
-        """The change of a draft that takes the branch back to the report's verified state."""
+        """Return the change of a draft that takes the branch back to the report's verified state."""
         lsn = format_lsn(report.verified_lsn) if report.verified_lsn else ""
         try:
             if lsn:  # the lease keeps it from garbage collection

@@ -44,7 +44,7 @@ def _alive(seen: Observations) -> set[str]:
 
 
 def _only_others_reach(seen: Observations, for_s: float) -> set[str]:
-    """The addresses of nodes that work, but have not reacted to this control plane for so long."""
+    """Return the addresses of nodes that work, but have not answered this control plane for ``for_s``."""
     unreached = [address_of(seen.state.compute_hosts[i]) for i, one in seen.hosts.items() if one.silent_s >= for_s]
     unreached += [address_of(seen.state.pageservers[i]) for i, one in seen.pageservers.items() if one.silent_s >= for_s]
     silent = (i for i, one in seen.safekeepers.items() if one.down_s >= for_s and not one.links_error)

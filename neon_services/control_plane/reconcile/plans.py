@@ -134,7 +134,10 @@ def plan(project: Project) -> list[Step]:
 
 
 def side_by_side(project: Project, steps: list[Step]) -> list[list[Step]]:
-    """The steps of a plan in groups that can run at once: timelines whose ancestors exist, as in a burst of new branches."""
+    """Group a plan's steps so that each group can run at once.
+
+    Timelines whose ancestors exist form a group, as in a burst of new branches.
+    """
 
     def is_independent(step: Step) -> bool:
         ancestor = project.timelines[step.timeline].ancestor if isinstance(step, CreateTimeline) else ""
@@ -181,7 +184,7 @@ def plan_later(state: State, project_id: str, seen: Seen, now: float) -> list[St
 
 
 def _lost(timeline_id: str, timeline: Timeline, seen: Seen) -> tuple[int, ...]:
-    """Members that do not have a timeline any more. Those of a timeline whose members change are left to that change."""
+    """Return the safekeepers that have lost a timeline. A timeline whose members are changing is left to that change."""
     if not timeline.ready or timeline.new_safekeepers:
         return ()
     had = [i for i in timeline.safekeepers if i not in timeline.safekeepers_missing]
@@ -189,12 +192,12 @@ def _lost(timeline_id: str, timeline: Timeline, seen: Seen) -> tuple[int, ...]:
 
 
 def _is_over(deleted_at: float, now: float) -> bool:
-    """Whether nothing can come any more that was sent before a deletion."""
+    """Return whether nothing can come any more that was sent before a deletion."""
     return 0 < deleted_at <= now - _REQUEST_LIFE_S
 
 
 def _may_be_read(state: State, project: Project, pageserver: int, seen: Seen) -> bool:
-    """Whether a running compute may still read from a pageserver: also when its host does not say."""
+    """Return whether a running compute may still read from a pageserver. That is assumed if its host does not answer."""
     if pageserver not in state.pageservers:
         return False
     address = pageserver_connstring(state.pageservers[pageserver])
@@ -208,7 +211,7 @@ def _may_be_read(state: State, project: Project, pageserver: int, seen: Seen) ->
 
 
 def _corrections(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
-    """The steps that bring what nodes report back to what the log says."""
+    """Yield the steps that bring what nodes report back to what the log says."""
     project = state.projects[project_id]
     for host, endpoint_id, found in seen.of_project.get(project_id, ()):
         if step := _correct_compute(state, project, host, endpoint_id, found):
@@ -269,7 +272,7 @@ def _correct_running_endpoint(state: State, project: Project, endpoint_id: str, 
 
 
 def _correct_location(project: Project, node_id: int, location: dict[str, Any] | None) -> Step | None:
-    """``location`` is what this pageserver has of the tenant."""
+    """Return the step that corrects a pageserver's ``location`` of the tenant, or None."""
     is_owner = node_id == project.pageserver and not project.deleted_at
     if is_owner:
         is_current = (
@@ -284,12 +287,12 @@ def _correct_location(project: Project, node_id: int, location: dict[str, Any] |
 
 
 def _is_attached(project: Project) -> bool:
-    """Whether the log says that the tenant's pageserver has the newest generation, and is to keep it."""
+    """Return whether the log says that the tenant's pageserver has the newest generation, and is to keep it."""
     return project.attached_generation == project.generation and not project.deleting
 
 
 def _is_past_of_use(state: State, project: Project, found: dict[str, Any]) -> bool:
-    """Whether a compute at a fixed LSN may still run. One whose pageserver has changed is started again by a client."""
+    """Return whether a compute at a fixed LSN may still run. After a change of its pageserver, a client starts it again."""
     return (
         not (project.deleting or project.recoverable_until or project.is_exhausted(time.time()))
         and found.get("branch_id") in project.branches
@@ -340,7 +343,10 @@ def mark(state: State, project_id: str, done: list[Step], missing: dict[str, lis
 
 
 def unfinished(project: Project, impossible: Set[str] = frozenset()) -> list[str]:
-    """Operations that end when the plan is done: not those of impossible timelines, nor those that wait for a compute."""
+    """Return the operations that end when the plan is done.
+
+    Those of impossible timelines and those that wait for a compute are left out.
+    """
     waiting = {branch_id for branch_id, branch in project.branches.items() if branch.timeline in impossible or branch.filling}
     waiting |= {snapshot.parent for snapshot in project.snapshots.values() if snapshot.timeline in impossible}
     running = [

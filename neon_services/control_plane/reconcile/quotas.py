@@ -22,7 +22,7 @@ _NO_QUOTA = Quota()
 
 
 def exceeded(quota: Quota, usage: ProjectUsage, now: float) -> str:
-    """The field of a monthly quota that is used up, or ""."""
+    """Return the field of a monthly quota that is used up, or ""."""
     used = usage.history.this_month(now)
     amounts = {
         "active_time_seconds": used.active_s,
@@ -49,7 +49,7 @@ def _apply(project: Project, usage: ProjectUsage, now: float) -> None:
 
 
 async def enforce_quotas(control_log: ControlLog, ledger: UsageLedger, now: float) -> bool:
-    """Whether a project has to stop now. Raises NeonError."""
+    """Enforce the quotas once, and return whether a project has to stop now. Raises NeonError."""
 
     def is_due(project_id: str, project: Project) -> bool:
         is_limited = project.quota != _NO_QUOTA and not project.is_exhausted(now)

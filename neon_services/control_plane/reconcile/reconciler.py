@@ -63,7 +63,7 @@ _COMPUTE_STOP_S = 6.0  # a compute agent that answers has killed a deleted endpo
 
 
 def _attach_again(project_id: str, state: State) -> None:
-    """A pageserver reads the indexes only at an attachment."""
+    """Raise the tenant's generation, because a pageserver reads the indexes only at an attachment."""
     state.stored_project(project_id).generation += 1
 
 
@@ -72,7 +72,7 @@ def _fails_alone(error: NeonError) -> bool:
 
 
 def _waits(project: Project) -> bool:
-    """Whether work can become due for it although neither the log nor a node says anything new."""
+    """Return whether work can become due for a project although neither the log nor a node says anything new."""
     timelines = project.timelines.values()
     return project.deleting or may_expire(project) or any(one.deleted_at or needs_work(one) for one in timelines)
 
@@ -239,7 +239,7 @@ class Reconciler:
         self._hint.set()
 
     def _prefer(self, project_id: str) -> None:
-        """A compute needs this project: if it has yet to be attached, that does not wait for its turn."""
+        """Attach a project ahead of its turn, because a compute needs it."""
         for turns in self._attachment_turns.values():
             turns.hurry(project_id)
         project = self._log.state.projects.get(project_id)
@@ -291,7 +291,10 @@ class Reconciler:
                 await self._change_catalog(project_id, project, endpoint_id)
 
     async def _change_catalog(self, project_id: str, project: Project, endpoint_id: str) -> None:
-        """A restore fails if Postgres refuses to start on its data. Raises NodeError."""
+        """Wake the endpoint to apply its catalog changes.
+
+        A restore fails if Postgres refuses to start on its data. Raises NodeError.
+        """
         branch_id = project.endpoints[endpoint_id].branch
         takeover = project.branches[branch_id].takeover
         try:
@@ -310,7 +313,10 @@ class Reconciler:
             await self._log.decide(f"the restored branch {branch_id} cannot start", fail)
 
     async def stop_deleted(self, project_id: str, hosts: dict[str, str]) -> None:
-        """``hosts``: by deleted endpoint. This takes no lock, so a silent host delays no other change. Rounds retry."""
+        """Remove deleted endpoints from their ``hosts``.
+
+        This takes no lock, so a silent host delays no other change. Later rounds retry.
+        """
         steps: list[Step] = [RemoveEndpoint(endpoint_id, host) for endpoint_id, host in hosts.items()]
         for failure in await self._do_side_by_side(self._log.state, project_id, steps):
             log.warning("project %s: a deleted endpoint may still run: %s", project_id, failure)
@@ -393,7 +399,10 @@ class Reconciler:
                 await self._log.storage.destroy_key(project.tenant)  # a late writer may have stored it again
 
     async def _configure(self, state: State, project_id: str, project: Project, endpoint_id: str) -> None:
-        """A compute that sleeps, or whose host is silent, gets its configuration with the next connection."""
+        """Reconfigure a running compute.
+
+        A suspended compute, or one whose host is silent, gets its configuration with the next connection.
+        """
         if (await self._computes.look(state, project)).get(endpoint_id, {}).get("state") != "active":
             return
         try:
@@ -413,7 +422,7 @@ class Reconciler:
             await self._log.decide(f"{endpoint_id} refuses its configuration", fail)
 
     async def _tell_computes(self, state: State, project_id: str, project: Project) -> None:
-        """Running computes learn where their pages are now; those that sleep learn it when they wake."""
+        """Tell running computes where their pages are now. Suspended ones learn that when they start."""
         found = await self._computes.look(state, project)
         if any(seen["state"] == "active" for seen in found.values()):
             await self._attachments.load(state, project)

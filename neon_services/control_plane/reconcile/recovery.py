@@ -52,7 +52,7 @@ class Kept:
 
 
 def _is_wanted(state: State, project_id: str, timeline_id: str) -> bool:
-    """A timeline that is being deleted looks lost, too."""
+    """Return whether a timeline should exist, because one that is being deleted looks lost, too."""
     project = state.projects.get(project_id)
     if project is None or project.deleting:
         return False
@@ -64,7 +64,11 @@ def _rank(status: Any) -> tuple[int, int]:
 
 
 async def _checkpoint(nodes: NodeClient, timeline_url: str) -> None:
-    """A pageserver that has just started answers 404 or 503 until it has attached the tenant. Raises NodeError."""
+    """Checkpoint a timeline and wait for the upload.
+
+    Raises NodeError. This retries, because a pageserver that has just started answers 404 or 503 until it has attached the
+    tenant.
+    """
     for attempts_left in reversed(range(_ATTACH_ATTEMPTS)):
         try:
             await nodes.call(

@@ -44,12 +44,12 @@ def delete_endpoint(state: State, project: Project, endpoint_id: str, now: float
 
 
 def any_expired(state: State, now: float) -> bool:
-    """Whether the time of a branch, an internal endpoint or a deleted project has come."""
+    """Return whether the time of a branch, an internal endpoint or a deleted project has come."""
     return any(_any_expired(project, now) for _, project in state.peek())
 
 
 def may_expire(project: Project) -> bool:
-    """Whether anything of it expires at some time."""
+    """Return whether any part of the project has an expiry."""
     return _any_expired(project, math.inf)
 
 
@@ -72,7 +72,7 @@ def _has_abandoned_upgrade(project: Project, now: float) -> bool:
 
 
 def _spent_endpoints(project: Project, now: float) -> list[str]:
-    """Internal endpoints that a control plane has left behind when it died."""
+    """Return internal endpoints that a control plane has left behind when it died."""
     expired = {i: endpoint for i, endpoint in project.endpoints.items() if 0 < endpoint.internal_until <= now}
     return [i for i, endpoint in expired.items() if not project.branches[endpoint.branch].awaited()]
 

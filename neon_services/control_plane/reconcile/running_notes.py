@@ -23,7 +23,7 @@ _CHECK_EVERY = 60  # periods, for an object that was lost or corrupted
 
 
 async def read_running(storage: RemoteStorage) -> dict[str, list[str]] | None:
-    """Endpoints by compute host; None when the object is corrupt. Raises RemoteStorageError."""
+    """Read the running endpoints by compute host, or return None if the object is corrupt. Raises RemoteStorageError."""
     try:
         return msgspec.convert(decode_object(KEY, await storage.get(KEY)), dict[str, list[str]])
     except ObjectNotFound:

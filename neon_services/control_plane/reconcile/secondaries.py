@@ -27,7 +27,10 @@ _REPAIR_EVERY_S = 60.0
 
 
 def choose_secondary(state: State, project: Project, answering: Set[int]) -> int | None:
-    """A pageserver on another host, in another zone if possible. One that is only silent stays, unless there is another."""
+    """Choose a pageserver on another host, in another zone if possible.
+
+    A secondary that is only silent stays, unless there is another.
+    """
     own = state.pageservers[project.pageserver]
     usable = {
         i: node
@@ -78,12 +81,15 @@ class Secondaries:
                 await asyncio.sleep(PERIOD_S)
 
     def _can_repair(self, project_id: str, project: Project) -> bool:
-        """Whether the tenant's pageserver has reported objects as lost, of which a secondary may have copies."""
+        """Return whether the tenant's pageserver has reported lost objects, of which a secondary may have copies."""
         sizes = self._usage.of(project_id).timelines
         return project.secondary is not None and any(found.lost_objects for found in sizes.values())
 
     def _candidates(self, project: Project, answering: Set[int]) -> Set[int]:
-        """A secondary that its safekeepers hear stays, or the two ends of a broken link would replace each other's choice."""
+        """Return the pageservers that may be the secondary.
+
+        A secondary that its safekeepers hear stays, or the two ends of a broken link would replace each other's choice.
+        """
         if self.probes is None or project.secondary is None or project.secondary in answering:
             return answering
         seen = self.probes.observe(self._log.state)

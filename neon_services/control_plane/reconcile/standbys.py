@@ -29,7 +29,7 @@ class Standbys:
         self._seen_running_at: dict[str, float] = {}
 
     def note(self, project_id: str, project: Project | None) -> None:
-        """A project has changed, or is gone."""
+        """Update the wanted standbys of a project that has changed or is gone."""
         is_live = project is not None and not (project.deleting or project.recoverable_until)
         wanted = [i for i, endpoint in project.endpoints.items() if endpoint.standby] if project and is_live else []
         for endpoint_id in set(self._wanted.pop(project_id, ())).difference(wanted):
@@ -39,7 +39,10 @@ class Standbys:
             self._wanted[project_id] = wanted
 
     def ran_lately(self, endpoint_id: str, host: Probed) -> bool:
-        """A host that shuts down stops its endpoints just before it falls silent. A standby survives a suspension, too."""
+        """Return whether the endpoint may have run until shortly before its host fell silent.
+
+        A host that shuts down stops its endpoints just before that. A standby survives a suspension, too.
+        """
         silent_since = time.monotonic() - host.down_s
         return not host.has_answered or self._seen_running_at.get(endpoint_id, -math.inf) > silent_since - _SHUTDOWN_S
 

@@ -50,7 +50,7 @@ async def _read(storage: RemoteStorage) -> dict[str, ProjectUsage] | None:
 
 
 def _unmeasured(project: Project, usage: ProjectUsage) -> list[str]:
-    """The timelines whose logical size is not known at their end."""
+    """Return the timelines whose logical size is not known at their end."""
     return [
         timeline_id
         for timeline_id, timeline in project.timelines.items()

@@ -142,7 +142,7 @@ class AuditLog:
             await asyncio.sleep(_PRUNE_EVERY_S)
 
     async def read(self, project_id: str | None, before: int, limit: int) -> list[Event]:
-        """The newest events with a lower ID, of one project or of all. Raises RemoteStorageError, CorruptionError."""
+        """Return the newest events with a lower ID, of one project or of all. Raises RemoteStorageError, CorruptionError."""
         pending = {key: e for key, e in self._pending.items() if project_id in (None, e.project_id) and e.id < before}
         first, last = day_of(time.time() - RETENTION_S), day_of(before / 1e9)
         stored: set[str] = set()

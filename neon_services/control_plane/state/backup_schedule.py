@@ -39,7 +39,7 @@ def check_schedule(schedule: list[ScheduleItem], branches_limit: int) -> None:
 
 
 def last_due(item: ScheduleItem, now: float) -> float:
-    """The latest of its times up to now. A month that lacks the day uses its last one."""
+    """Return the latest time up to now at which the entry was due. A month that lacks the day uses its last one."""
     hour, day = item.hour or 0, item.day or 1
     if item.frequency in ("hourly", "daily", "weekly"):
         first = _FIRST_MONDAY_S + (day - 1) * _DAY_S + hour * _HOUR_S
@@ -54,5 +54,5 @@ def last_due(item: ScheduleItem, now: float) -> float:
 
 
 def due_retention_s(branch: Branch, now: float) -> int:
-    """The retention of the one snapshot that serves all times since the last one; 0 when none is due."""
+    """Return the retention of the single snapshot that covers all times due since the last one, or 0 if none is due."""
     return max((_retention_s(item) for item in branch.schedule if last_due(item, now) > branch.scheduled_until), default=0)

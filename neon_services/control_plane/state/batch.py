@@ -47,7 +47,9 @@ def take_batch(waiting: deque[Decision]) -> list[Decision]:
 def apply_batch(
     batch: list[Decision], document: Document, state: State, show: Callable[[State], None], *, is_newest: bool = True
 ) -> tuple[str, Document]:
-    """The description and the patch of the entry. ``show`` gets the state on which the next change is about to run.
+    """Run a batch of decisions, and return the description and the patch of their entry.
+
+    ``show`` gets the state on which the next change is about to run.
 
     Unless the state ``is_newest``, only the write of the entry confirms an outcome.
     """
@@ -73,7 +75,10 @@ def apply_batch(
 
 
 def _after(what: str, document: Document, state: State, patch: Document) -> tuple[Document, State]:
-    """An entry that could be written and not read would stop all control planes permanently."""
+    """Return the document and the state after a patch, as a reader would decode them.
+
+    An entry that could be written and not read would stop all control planes permanently.
+    """
     _, patch = msgspec.json.decode(msgspec.json.encode((what, patch)))
     document = apply_patch(document, patch)
     try:

@@ -28,7 +28,7 @@ class Catalog:
 
     @property
     def public_roles(self) -> dict[str, Role]:
-        """The roles that the API shows."""
+        """Return the roles that the API shows."""
         return {name: role for name, role in self.roles.items() if name not in SYSTEM_ROLES and not is_personal(name)}
 
 

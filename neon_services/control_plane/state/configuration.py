@@ -63,5 +63,8 @@ def inheritable_settings(project: Project, branch_id: str) -> dict[str, str]:
 
 
 def keep_settings(project: Project, branch_id: str) -> None:
-    """A branch of a draft is about to lose its endpoint; the next one still needs what the data depend on."""
+    """Store in a draft's branch the settings that its data depend on, before it loses its endpoint.
+
+    The next endpoint needs them.
+    """
     project.branches[branch_id].inherited_settings = inheritable_settings(project, branch_id)

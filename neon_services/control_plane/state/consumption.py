@@ -51,7 +51,7 @@ class History(msgspec.Struct, omit_defaults=True):
     frames: dict[str, list[Frame]] = {}  #: by granularity, oldest first
 
     def at(self, granularity: Granularity, moment: float) -> Frame:
-        """The frame of that moment, stored or not."""
+        """Return the frame that contains a moment, whether it is stored or not."""
         start = granularity.start_of(moment)
         last = next((frame for frame in reversed(self.frames.get(granularity.name, ())) if frame.start <= start), Frame(start))
         return last if last.start == start else Frame(start, Counters(), last.synthetic_bytes, last.logical_bytes)

@@ -20,7 +20,7 @@ V = TypeVar("V", bound=msgspec.Struct)
 
 @cache
 def _maps_of(kind: type) -> dict[str, tuple[Any, ...]]:
-    """The fields of a part of the state that are maps of other parts, with the types of their keys and entries."""
+    """Return the fields of a part of the state that are maps of other parts, with the types of their keys and entries."""
     maps = {name: get_args(hint) for name, hint in get_type_hints(kind).items() if get_origin(hint) is dict}
     return {name: types for name, types in maps.items() if isinstance(types[1], type) and issubclass(types[1], msgspec.Struct)}
 
@@ -92,7 +92,10 @@ def patch_of(draft: State) -> Document:
 
 
 def _difference(old: V, new: V) -> Document:
-    """The patch between their documents. Equal entries of maps, such as a thousand branches, are only compared."""
+    """Return the patch between two values' documents.
+
+    Equal entries of maps, such as a thousand branches, are only compared.
+    """
     maps: Document = {name: {} for name in _maps_of(type(old)) if getattr(old, name) and getattr(new, name)}
     patch = make_patch(msgspec.to_builtins(replace(old, **maps)), msgspec.to_builtins(replace(new, **maps)))
     for name in maps:
@@ -105,7 +108,7 @@ def _difference(old: V, new: V) -> Document:
 
 
 def state_after(before: V, document: Document, patch: Document) -> V:
-    """The state, or the part of it, that a document says, which a patch has made of the one before.
+    """Return the state, or the part of it, for a document that ``patch`` has made from that of ``before``.
 
     Raises msgspec.ValidationError.
     """

@@ -24,7 +24,9 @@ def not_yet_stopped(project: Project, endpoint_ids: Iterable[str]) -> dict[str, 
 
 
 def ensure_endpoint(state: State, project: Project, branch_id: str, now: float, life_s: float = 0, fallback: str = "") -> str:
-    """The primary of a branch of a draft. One without gets an internal endpoint, which lives for at least ``life_s``.
+    """Return the primary of a branch in a draft.
+
+    A branch without one gets an internal endpoint, which lives for at least ``life_s``.
 
     When no host takes new endpoints, it goes to the host ``fallback``. Raises NoRoom without one.
     """

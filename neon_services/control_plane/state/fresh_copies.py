@@ -67,7 +67,7 @@ def remove_copy_branch(project: Project, follow: Follow) -> Branch | None:
 
 
 def take_copy(project: Project, follow: Follow, lsn: str, now: float) -> None:
-    """The copy is complete, and verified at this LSN."""
+    """Switch the following branch to its fresh copy, which is complete and verified at this LSN."""
     copy = remove_copy_branch(project, follow)
     assert copy is not None
     timeline = project.timelines[copy.timeline]

@@ -13,7 +13,7 @@ from neon_services.protocols.catalogs import Arrival
 
 
 def former_timelines(project: Project, branch: Branch) -> dict[str, float]:
-    """The timelines that a branch pointed to and that are still there, oldest first, each with the time it was replaced."""
+    """Return a branch's former timelines that still exist, oldest first, each with the time at which it was replaced."""
     return {timeline: until for timeline, until in branch.former_timelines.items() if project.has_timeline(timeline)}
 
 
@@ -26,7 +26,10 @@ def timeline_at(project: Project, branch: Branch, moment: float) -> str | None:
 
 
 def history_until(project: Project, branch: Branch, now: float) -> dict[str, float]:
-    """The former timelines of a branch once its present one is replaced. A timeline that never served has no history."""
+    """Return the former timelines of a branch once its present one is replaced.
+
+    A timeline that never served has no history.
+    """
     return former_timelines(project, branch) | ({branch.timeline: now} if project.timelines[branch.timeline].ready else {})
 
 
@@ -67,7 +70,7 @@ def arrival_at(project: Project, branch: Branch) -> tuple[Arrival, list[str]]:
 
 
 def expired_history(project: Project, now: float) -> list[tuple[Branch, str]]:
-    """The branches with a timeline that was replaced before the retention period began, each with that timeline.
+    """Return the branches with a timeline that was replaced before the retention period began, each with that timeline.
 
     A timeline that a preserved branch points to does not expire, so that the restore can still be undone.
     """
@@ -78,7 +81,7 @@ def expired_history(project: Project, now: float) -> list[tuple[Branch, str]]:
 
 
 def origin_of(project: Project, branch: Branch) -> tuple[str, float]:
-    """The branch whose history this one's data come from, or "", and when they were copied or created.
+    """Return the branch whose history this one's data come from, or "", and when they were copied or created.
 
     After a restore that need not be the parent: a preserved branch has the timeline that the restored one begins in.
     """

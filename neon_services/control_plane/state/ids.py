@@ -19,5 +19,5 @@ _SECOND = (  # noqa: SIM905
 
 
 def new_id(prefix: str = "") -> str:
-    """An id such as ``ep-quiet-lake-12345678``; a project's has no prefix. Endpoint ids are DNS labels."""
+    """Return an id such as ``ep-quiet-lake-12345678``; a project's has no prefix. Endpoint ids are DNS labels."""
     return f"{prefix}{secrets.choice(_FIRST)}-{secrets.choice(_SECOND)}-{secrets.randbelow(10**8):08d}"

@@ -36,13 +36,13 @@ timescaledb.enable_* timescaledb.max_*
 
 
 def is_harmless(name: str) -> bool:
-    """Whether a project's owner may change this setting."""
+    """Return whether a project's owner may change this setting."""
     known = any(fnmatchcase(name.lower(), pattern) for pattern in HARMLESS.split())
     return known and name.isascii() and name.replace(".", "_").isidentifier()
 
 
 def check_network(text: str) -> None:
-    """An entry of an IP allow list: an address, a network or a range. Raises ValueError."""
+    """Raise ValueError unless an entry of an IP allow list is an address, a network or a range."""
     first, _, last = text.partition("-")
     if not last:
         ipaddress.ip_network(text, strict=False)

@@ -71,7 +71,7 @@ def number_of(key: str) -> int:
 
 
 def encode_object(body: Document) -> bytes:
-    """JSON with its checksum."""
+    """Encode a document as JSON with its checksum."""
     text = msgspec.json.encode(body)
     return msgspec.json.encode({"crc32c": crc32c.crc32c(text), "body": msgspec.Raw(text)})
 
@@ -152,7 +152,7 @@ class ControlLog:
         self.listeners: set[Callable[[], None]] = set()  #: called after each entry
 
     async def read(self) -> State:
-        """The state with all entries that are in the bucket now. Raises RemoteStorageError.
+        """Return the state with all entries that are in the bucket now. Raises RemoteStorageError.
 
         Callers share a read that began after their call. So a flood of requests, which anybody can send, costs one read after
         the other, and none waits for more than two. No read waits for a write.
@@ -166,7 +166,9 @@ class ControlLog:
             return self.state
 
     async def read_soon(self, patience_s: float = READ_PATIENCE_S) -> State | None:
-        """``read`` for callers that can do with ``state``: None when the bucket fails, or does not answer in time.
+        """Read the state for a caller that can do with the cached ``state``.
+
+        Return None if the bucket fails, or does not answer in time.
 
         A read that is late goes on, so the state also follows a slow bucket. Until it ends, no caller waits.
         """
@@ -190,12 +192,12 @@ class ControlLog:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the last read has failed or is late, so that ``state`` may be old."""
+        """Return whether the last read has failed or is late, so that ``state`` may be old."""
         return bool(self._late_reads or self.read_error)
 
     @property
     def is_silent(self) -> bool:
-        """Whether the bucket has stopped answering. The reconciler reads every 5 to 8 s."""
+        """Return whether the bucket has stopped answering. The reconciler reads every 5 to 8 s."""
         return time.monotonic() > self._read_at + _SILENT_AFTER_S
 
     async def decide(self, what: str, change: Callable[[State], T], *, alone: bool = False) -> T:
@@ -236,7 +238,7 @@ class ControlLog:
         return is_same_log is True, checked == [None] or not self.storage.may_ignore_conditions
 
     async def prepare(self) -> State:
-        """``read`` for a caller that is about to decide: one decision within a second then needs only its write.
+        """Read the state for a caller that is about to decide. One decision within a second then needs only its write.
 
         That write fails if the state is no longer the newest. Raises RemoteStorageError.
         """
@@ -282,7 +284,7 @@ class ControlLog:
             ahead = min(2 * ahead, _READ_AHEAD)
 
     def _may_be_pruned(self, since: float) -> bool:
-        """Whether entries that were written since then may be gone again, so that a free number proves nothing."""
+        """Return whether entries that were written since then may be pruned already, so that a free number proves nothing."""
         return self._now() > since + KEPT_S / 2
 
     def _append(self, number: int, entry: Document) -> None:
@@ -300,7 +302,7 @@ class ControlLog:
             listener()
 
     async def _is_same_log(self) -> bool:
-        """Whether the log in the bucket is the one that was read."""
+        """Return whether the log in the bucket is the one that was read."""
         number, expected = self.number, self._last_id
         try:
             return not number or bool((await self._entry(number))["id"] == expected)
@@ -374,7 +376,7 @@ class ControlLog:
 
     @property
     def document(self) -> Document:
-        """The state as JSON. Read only."""
+        """Return the state as JSON, for reading only."""
         return self._document
 
     def begin_at(self, number: int, entry: Document, document: Document) -> None:

@@ -22,7 +22,7 @@ _PAUSE_S = 1.0  # between two writes: the state may have megabytes
 
 class LogCopy:
     def __init__(self, control_log: ControlLog, directory: Path, bucket: str) -> None:
-        """``bucket``: any text that changes when the log is to be found elsewhere."""
+        """Set up the copy. ``bucket`` is any text that changes when the log's location changes."""
         self._log = control_log
         self._path = directory / f"control-log-{hashlib.sha256(bucket.encode()).hexdigest()[:16]}.json"
         self._saved = 0  # the number of the last entry in the copy

@@ -43,7 +43,7 @@ async def keep_pruning(storage: RemoteStorage) -> None:
 
 
 async def refuse_unreadable(control_log: ControlLog) -> None:
-    """A pruned log without a usable snapshot must not pass for that of a new cluster. Raises CorruptionError."""
+    """Raise CorruptionError for a pruned log without a usable snapshot, which must not pass for that of a new cluster."""
     starts = await control_log.storage.list_keys(SNAPSHOTS)
     if not starts and not control_log.number:
         starts = await control_log.storage.list_keys(ENTRIES)

@@ -9,7 +9,7 @@ Document = dict[str, Any]
 
 
 def make_patch(old: Document, new: Document) -> Document:
-    """The smallest patch that makes ``new`` of ``old``; empty when they are equal."""
+    """Return the smallest patch that makes ``new`` of ``old``, which is empty when they are equal."""
     patch: Document = {name: None for name in old if name not in new}
     for name, value in new.items():
         before = old.get(name)
@@ -24,7 +24,7 @@ def make_patch(old: Document, new: Document) -> Document:
 
 
 def apply_patch(document: Document, patch: Document) -> Document:
-    """The document with the patch's changes; what did not change is shared with the old one, which stays as it is."""
+    """Return the document with the patch's changes; what did not change is shared with the old one, which stays as it is."""
     result = dict(document)
     for name, change in patch.items():
         if change is None:

@@ -55,7 +55,7 @@ class Refused(NeonError):
 
 
 class _Part(msgspec.Struct, omit_defaults=True):
-    """Part of the state."""
+    """The base class of all parts of the state."""
 
 
 class Pageserver(_Part):
@@ -139,7 +139,7 @@ class Role(_Part):
 
 
 class Database(_Part):
-    """A database."""
+    """A database of a branch."""
 
     id: int
     owner: str
@@ -264,7 +264,7 @@ class Branch(_Part):
         self.catalog_changes[str(self.next_number())] = change
 
     def awaited(self) -> list[str]:
-        """The operations of the changes that clients wait for."""
+        """Return the operations of the changes that clients wait for."""
         return [due.operation for due in (*self.catalog_changes.values(), self.takeover) if due and due.operation]
 
 
@@ -348,7 +348,7 @@ class Upgrade(_Part):
 
     @property
     def job_id(self) -> str:
-        """The id of its pg_upgrade on a compute host."""
+        """Return the ID of the pg_upgrade job on a compute host."""
         return f"upgrade-{self.timeline[:16]}"
 
 
@@ -415,12 +415,12 @@ class Project(_Part):
 
     @property
     def follower_id(self) -> str:
-        """The id of its follower's job on a compute host."""
+        """Return the ID of the follower's job on a compute host."""
         return f"follow-{self.tenant[:16]}"
 
     @property
     def is_following(self) -> bool:
-        """Whether its follower is to take the source's changes."""
+        """Return whether the project's follower should take the source's changes."""
         follow = self.follow
         return follow is not None and not (follow.stopped or follow.ended_at or self.recoverable_until or self.deleting)
 
@@ -429,7 +429,7 @@ class Project(_Part):
         return self.follow if self.follow and self.follow.branch == branch_id and not self.follow.ended_at else None
 
     def takes_outside_wal(self, branch_id: str) -> bool:
-        """Whether no compute may run on the branch, but one that reads its past."""
+        """Return whether the branch receives a physical source's WAL, so that only computes of its past may run."""
         follow = self.follow_of(branch_id)
         return follow is not None and not follow.is_logical
 
@@ -442,28 +442,28 @@ class Project(_Part):
             )
 
     def timeline_major(self, timeline_id: str) -> int:
-        """The Postgres major of a timeline."""
+        """Return the Postgres major of a timeline."""
         return (timeline_id in self.timelines and self.timelines[timeline_id].pg_version) or self.pg_version
 
     def major_of(self, branch_id: str = "") -> int:
-        """The Postgres major of a branch, or of the default branch."""
+        """Return the Postgres major of a branch, or of the default branch."""
         branch = self.branches.get(branch_id) or next((branch for branch in self.branches.values() if branch.default), None)
         return self.pg_version if branch is None else self.timeline_major(branch.timeline)
 
     def copied_root(self, timeline_id: str) -> Timeline | None:
-        """The schema-only or masked copy that a timeline is or descends from."""
+        """Return the schema-only or masked copy that a timeline is or descends from."""
         timeline = self.timelines[timeline_id]
         while timeline.ancestor in self.timelines:
             timeline = self.timelines[timeline.ancestor]
         return timeline if timeline.is_copy else None
 
     def share_copy(self, timeline_id: str, other_id: str) -> bool:
-        """Whether both descend from the same schema-only or masked branch, or both from none."""
+        """Return whether both timelines descend from the same schema-only or masked branch, or both from none."""
         one, other = self.copied_root(timeline_id), self.copied_root(other_id)
         return one is other or bool(one and other and one.lineage and one.lineage == other.lineage)
 
     def fillings(self) -> dict[str, Filling]:
-        """The copies that are under way, by branch."""
+        """Return the copies that are under way, by branch."""
         return {branch_id: branch.filling for branch_id, branch in self.branches.items() if branch.filling}
 
     def end_filling(self, branch_id: str, error: str = "", status: int = 0) -> None:
@@ -476,7 +476,7 @@ class Project(_Part):
                 self.finish(operation_id, error, status)
 
     def is_paused(self, endpoint: Endpoint) -> bool:
-        """Whether an upgrade keeps the endpoint from starting."""
+        """Return whether an upgrade keeps the endpoint from starting."""
         upgrade = self.upgrade
         if upgrade is None or not upgrade.paused or endpoint.read_only:
             return False
@@ -498,29 +498,29 @@ class Project(_Part):
         return _find(self.endpoints, endpoint_id, "endpoint")
 
     def default_branch(self) -> str:
-        """The id of the branch that is meant when none is named."""
+        """Return the id of the branch that is meant when none is named."""
         return next(branch_id for branch_id, branch in self.branches.items() if branch.default)
 
     def endpoints_of(self, branch_id: str) -> dict[str, Endpoint]:
-        """The endpoints of a branch."""
+        """Return the endpoints of a branch."""
         return {endpoint_id: endpoint for endpoint_id, endpoint in self.endpoints.items() if endpoint.branch == branch_id}
 
     def primary_of(self, branch_id: str) -> str | None:
-        """The id of a branch's read-write endpoint."""
+        """Return the id of a branch's read-write endpoint."""
         return next((i for i, endpoint in self.endpoints_of(branch_id).items() if not endpoint.read_only), None)
 
     def is_run_by_others(self, branch_id: str) -> bool:
-        """Whether a compute of the inventory may serve it, which a primary of ours would supersede."""
+        """Return whether a compute of the inventory may serve the branch, which a primary of ours would supersede."""
         adopted = not self.timelines[self.branch(branch_id).timeline].created_at
         return self.fixed and adopted and self.primary_of(branch_id) is None
 
     def public_endpoints(self, branch_id: str | None = None) -> list[str]:
-        """The ids of the endpoints that clients see, of one branch or of all; replicas last."""
+        """Return the ids of the endpoints that clients see, of one branch or of all; replicas last."""
         found = self.endpoints if branch_id is None else self.endpoints_of(branch_id)
         return sorted((i for i, endpoint in found.items() if not endpoint.internal_until), key=lambda i: found[i].read_only)
 
     def children_of(self, branch_id: str) -> list[str]:
-        """The branches that were made from this one."""
+        """Return the branches that were made from this one."""
         return [child_id for child_id, child in self.branches.items() if child.parent == branch_id]
 
     def finish(self, operation_id: str, error: str = "", status: int = 0) -> None:
@@ -536,7 +536,7 @@ class Project(_Part):
                 del self.operations[oldest]
 
     def holders_of_timelines(self) -> list[Branch]:
-        """Branches, snapshots, and the deleted branches that can be recovered."""
+        """Return the branches, the snapshots, and the deleted branches that can be recovered."""
         return [*self.branches.values(), *self.snapshots.values(), *(one.branch for one in self.deleted_branches.values())]
 
     def recoverable_until_of(self, deleted: DeletedBranch) -> float:
@@ -544,15 +544,15 @@ class Project(_Part):
         return deleted.deleted_at + max(BRANCH_RECOVERY_WINDOW_S, self.history_retention_s)
 
     def is_exhausted(self, now: float) -> bool:
-        """Whether a quota keeps its computes from running."""
+        """Return whether a used-up quota keeps the project's computes from running."""
         return self.exhausted_until > now
 
     def has_timeline(self, timeline_id: str) -> bool:
-        """Whether the timeline's data have not been deleted."""
+        """Return whether the timeline's data have not been deleted."""
         return timeline_id in self.timelines and not self.timelines[timeline_id].deleted_at
 
     def unwanted_timelines(self) -> list[str]:
-        """Timelines that are in the history of no branch, and in which no other begins."""
+        """Return the timelines that are in no branch's history and are no other timeline's ancestor."""
         named = self.holders_of_timelines() if not self.deleting else []
         needed = {branch.timeline for branch in named} | ({self.upgrade.timeline} if self.upgrade else set())
         needed |= {branch.filling.source for branch in named if branch.filling}
@@ -589,21 +589,21 @@ class State(_Part):
         return project
 
     def stored_project(self, project_id: str) -> Project:
-        """A project whose data are kept, also a deleted one that can be recovered. Raises Missing."""
+        """Return a project whose data are kept, even a deleted one that can be recovered. Raises Missing."""
         project = _find(self.projects, project_id, "project")
         if project.deleting:
             raise Missing(f"project {project_id} was deleted", code=Cause.PROJECT_NOT_FOUND)
         return project
 
     def project_of_branch(self, branch_id: str) -> tuple[str, Project]:
-        """The project with this branch. Raises Missing."""
+        """Return the project with this branch. Raises Missing."""
         for project_id, project in self.peek():
             if branch_id in project.branches and not (project.deleting or project.recoverable_until):
                 return project_id, self.projects[project_id]
         raise Missing(f"branch {branch_id} does not exist", code=Cause.BRANCH_NOT_FOUND)
 
     def project_of_endpoint(self, endpoint_id: str) -> tuple[str, Project]:
-        """The project with this endpoint. Raises Missing."""
+        """Return the project with this endpoint. Raises Missing."""
         for project_id, project in self.peek():
             if endpoint_id in project.endpoints and not project.deleting:
                 return project_id, self.projects[project_id]

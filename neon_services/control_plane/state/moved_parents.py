@@ -39,7 +39,10 @@ def _branches(project: Project) -> dict[str, Branch]:
 
 
 def _former(branches: dict[str, Branch], branch: Branch) -> dict[str, float]:
-    """Release 0.2.0 recorded no former timelines, but it created the preserved branch at the time of the restore."""
+    """Return a branch's former timelines.
+
+    Release 0.2.0 recorded none, but it created the preserved branch at the time of the restore.
+    """
     kept = branches.get(branch.parent)
     if not branch.former_timelines and kept is not None and kept.created_at == branch.last_reset_at > 0:
         return _former(branches, kept) | {kept.timeline: branch.last_reset_at}
@@ -47,5 +50,5 @@ def _former(branches: dict[str, Branch], branch: Branch) -> dict[str, float]:
 
 
 def _is_below_its_past(branches: dict[str, Branch], branch: Branch) -> bool:
-    """Whether the branch's parent was created by a restore of the branch."""
+    """Return whether the branch's parent was created by a restore of the branch."""
     return branch.parent in branches and branches[branch.parent].created_at in _former(branches, branch).values()

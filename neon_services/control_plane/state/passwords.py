@@ -22,14 +22,14 @@ ASSIGNED_AT_ONCE = 20
 
 
 def with_new_password(name: str, role: Role, seal: PasswordSeal, password: str = "") -> tuple[Role, str]:
-    """The role with the given password or else a random one, and that password."""
+    """Return the role with the given password or else a random one, and that password."""
     password = password or new_password()
     sealed = seal.seal(password, name)
     return replace(role, verifier=scram_verifier(password), password=sealed, updated_at=time.time(), expired=False), password
 
 
 def known_password(name: str, role: Role, seal: PasswordSeal) -> str | None:
-    """The stored password, if it logs in: SQL may have changed it since."""
+    """Return the stored password, if it logs in: SQL may have changed it since."""
     if not role.password or role.no_login or role.expired:
         return None
     password = seal.open(role.password, name)
@@ -46,7 +46,7 @@ def choose_passwords(
     shares: bool = False,
     deleted: Collection[str] = (),
 ) -> dict[str, Role]:
-    """The ``copied`` roles with their passwords from now on. Hashes take milliseconds, so call this in a thread.
+    """Return the ``copied`` roles with their passwords from now on. Hashes take milliseconds, so call this in a thread.
 
     ``own`` and ``source`` are the roles of today on the two branches; ``deleted`` are those that this one may once have had.
     With ``shares``, a role that is new to this branch takes the password that it has on the source.
@@ -107,10 +107,10 @@ def set_aside(project: Project, branch: Branch) -> None:
 
 
 def recorded_roles(branch: Branch) -> dict[str, Role]:
-    """The roles whose passwords the API has set on the branch, or is about to set."""
+    """Return the roles whose passwords the API has set on the branch, or is about to set."""
     return branch.roles | {change.name: change.role for change in branch.catalog_changes.values() if change.role is not None}
 
 
 def recorded_verifiers(branch: Branch) -> dict[str, str]:
-    """Changes when the API sets a password of the branch."""
+    """Return the recorded roles' verifiers, which change when the API sets a password of the branch."""
     return {name: role.verifier for name, role in recorded_roles(branch).items()}

@@ -50,7 +50,7 @@ def pageserver_sizes(state: State) -> dict[int, float]:
 
 
 def crowding(state: State, load: Counter[int], more: int = 0) -> Callable[[int], tuple[float, int, int]]:
-    """A sort key for pageservers: by their tenants and ``more`` for their size, then by the tenants of their host."""
+    """Return a sort key for pageservers: by their tenants and ``more`` for their size, then by the tenants of their host."""
     hosts: Counter[str] = Counter()
     sizes = pageserver_sizes(state)
     for node_id, node in state.pageservers.items():
@@ -61,7 +61,7 @@ def crowding(state: State, load: Counter[int], more: int = 0) -> Callable[[int],
 def choose_pageserver(
     state: State, load: Counter[int] | None = None, *, but: frozenset[int] = frozenset(), avoid_hosts: Set[str] = frozenset()
 ) -> int:
-    """The least crowded pageserver; one of ``avoid_hosts`` only if there is no other. Raises NoRoom."""
+    """Return the least crowded pageserver; one of ``avoid_hosts`` only if there is no other. Raises NoRoom."""
     tenants = tenants_by_pageserver(state) if load is None else load
     usable = [node_id for node_id, node in state.pageservers.items() if node.scheduling == "active" and node_id not in but]
     if not usable:
@@ -73,7 +73,7 @@ def choose_pageserver(
 
 
 def choose_safekeepers(state: State) -> list[int]:
-    """Three safekeepers in as many zones as there are, those with the fewest timelines first. Raises NoRoom."""
+    """Choose three safekeepers in as many zones as there are, those with the fewest timelines first. Raises NoRoom."""
     load, chosen = timelines_by_safekeeper(state), list[int]()
     is_standalone = [node.standalone for node in state.safekeepers.values()] == [True]  # as in the container
     while len(chosen) < (1 if is_standalone else SAFEKEEPERS_PER_TIMELINE):
@@ -109,7 +109,10 @@ def upgrade_hosts(state: State, project: Project, upgrade: Upgrade) -> list[str]
 
 
 def fullness(state: State, load: Counter[str], more: float) -> Callable[[str], tuple[float, int, str]]:
-    """A sort key for compute hosts: by their units and ``more`` for each core. All count alike while any cores are unknown."""
+    """Return a sort key for compute hosts: by their units and ``more`` for each core.
+
+    All count alike while any cores are unknown.
+    """
     hosts = state.compute_hosts
     are_known = all(host.cores > 0 for host in hosts.values())
     cores = {name: host.cores if are_known else 1 for name, host in hosts.items()}
@@ -119,7 +122,10 @@ def fullness(state: State, load: Counter[str], more: float) -> Callable[[str], t
 def choose_compute_host(
     state: State, pg_version: int, load: Counter[str] | None = None, *, but: frozenset[str] = frozenset(), units: float = 0
 ) -> str:
-    """The compute host with the fewest compute units for its size, once it also has these ``units``. Raises NoRoom."""
+    """Return the compute host with the fewest compute units for its size, once it also has these ``units``.
+
+    Raises NoRoom.
+    """
     usable = set(usable_compute_hosts(state, pg_version)) - but
     if not usable:
         raise NoRoom(f"no compute host accepts endpoints of Postgres {pg_version}: register another")

@@ -17,7 +17,7 @@ def covers(level: str, needed: str) -> bool:
 
 
 def grantee(*, user_id: str = "", group: str = "") -> str:
-    """The key of ``Project.grants``."""
+    """Return the key of a user or a group in ``Project.grants``."""
     return f"user:{user_id}" if user_id else f"group:{group}"
 
 
@@ -36,12 +36,12 @@ class Caller:
 
     @property
     def name(self) -> str:
-        """The person behind it, or else the key."""
+        """Return the name of the caller's user, or else that of its key."""
         return self.user.label if self.user else self.key.name if self.key else ""
 
     @property
     def branch(self) -> str:
-        """The branch that it is limited to, or ""."""
+        """Return the branch that the caller is limited to, or ""."""
         return self.key.branch if self.key else ""
 
     @property
@@ -91,7 +91,7 @@ class Caller:
         raise Refused(403, message)
 
     def sees(self, project: Project, branch_id: str) -> bool:
-        """Whether a branch or snapshot is within the branch that the caller is limited to."""
+        """Return whether a branch or snapshot is within the branch that the caller is limited to."""
         seen = set()
         while self.branch and branch_id != self.branch:
             branch = find_branch(project, branch_id)
@@ -139,18 +139,18 @@ def all_keys(state: State) -> dict[str, ApiKey]:
 
 
 def table_of(state: State, key_id: str) -> dict[str, ApiKey]:
-    """The table that has this key, if any has."""
+    """Return the table that has this key, if any has."""
     return state.narrow_keys if key_id in state.narrow_keys else state.api_keys
 
 
 def find_branch(project: Project, branch_id: str) -> Branch | None:
-    """A branch, a snapshot, or a deleted branch that can be recovered."""
+    """Find a branch, a snapshot, or a deleted branch that can be recovered."""
     deleted = project.deleted_branches.get(branch_id)
     return deleted.branch if deleted else project.branches.get(branch_id) or project.snapshots.get(branch_id)
 
 
 def is_restricted(project: Project, branch_id: str) -> bool:
-    """Whether only owners may use a branch or snapshot."""
+    """Return whether only owners may use a branch or snapshot."""
     branch = find_branch(project, branch_id)
     if branch is None:
         return False
@@ -166,6 +166,9 @@ def derive(project: Project, copy: Branch, source_id: str) -> None:
 
 
 def _source_of(project: Project, branch: Branch) -> str:
-    """Earlier releases recorded only the parent, and their restores made the kept branch the parent of the older one."""
+    """Return the branch that this one was copied from.
+
+    Earlier releases recorded only the parent, and their restores made the kept branch the parent of the older one.
+    """
     parent = project.branches.get(branch.parent)
     return branch.source or (branch.parent if parent and parent.created_at <= branch.created_at else "")

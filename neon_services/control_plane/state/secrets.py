@@ -27,12 +27,12 @@ _ALPHABET = string.ascii_letters + string.digits
 
 
 def new_password() -> str:
-    """A random password that needs no quoting in a URL. The prefix lets scanners for leaked secrets recognise it."""
+    """Return a random password that needs no quoting in a URL. The prefix lets scanners for leaked secrets recognise it."""
     return "npg_" + "".join(secrets.choice(_ALPHABET) for _ in range(24))
 
 
 def new_api_key() -> str:
-    """A random key for ``/api/v2``."""
+    """Return a random key for ``/api/v2``."""
     return "napi_" + "".join(secrets.choice(_ALPHABET) for _ in range(48))
 
 
@@ -47,7 +47,7 @@ def scram_verifier(password: str) -> str:
 
 
 def fits_verifier(password: str, role: str, verifier: str) -> bool:
-    """Whether Postgres accepts this password of a role with this verifier."""
+    """Return whether Postgres accepts this password of a role with this verifier."""
     if match := _SCRAM.fullmatch(verifier):
         return _scram_verifier(password, base64.b64decode(match[2]), int(match[1])) == verifier
     return verifier == "md5" + hashlib.md5((password + role).encode(), usedforsecurity=False).hexdigest()
@@ -78,7 +78,7 @@ class PasswordSeal:
         return cls(key)
 
     def seal(self, password: str, role: str) -> str:
-        """The password as the log keeps it."""
+        """Return the password as the log keeps it."""
         nonce = os.urandom(_NONCE_BYTES)
         return base64.b64encode(nonce + self._cipher.encrypt(nonce, password.encode(), role.encode())).decode()
 

@@ -45,11 +45,14 @@ class Follow(msgspec.Struct, omit_defaults=True):
 
     @property
     def subscriber(self) -> str:
-        """The branch whose primary runs a logical follower; "" while there is none."""
+        """Return the branch whose primary runs a logical follower, or "" while there is none."""
         return self.branch if self.fresh_copy is None else self.fresh_copy.branch
 
     def password_holders(self) -> set[str] | None:
-        """The roles that keep the source's passwords; None for all, so that an upgrade locks no role out on a guess."""
+        """Return the roles that keep the source's passwords.
+
+        None means all, so that an upgrade locks no role out on a guess.
+        """
         if self.logins is None or not (self.logins.is_read or self.consent is not None):
             return None
         return {*self.logins.admitted, *(self.consent.allow_login if self.consent else ())}

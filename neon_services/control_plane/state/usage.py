@@ -55,7 +55,7 @@ class ProjectUsage(msgspec.Struct, omit_defaults=True):
         return total
 
     def synthetic_bytes(self, project: Project) -> int | None:
-        """An estimate that does not depend on compression or compaction: the data once, and the retained WAL."""
+        """Return an estimate that does not depend on compression or compaction: the data once, and the retained WAL."""
         total, sizes = 0, self.sizes(project)
         for timeline_id, found in sizes.items():
             changed = found.cutoff_lsn - found.start_lsn
@@ -69,12 +69,12 @@ class ProjectUsage(msgspec.Struct, omit_defaults=True):
         return total if sizes else None
 
     def logical_bytes(self, project: Project) -> int:
-        """The sum over its branches."""
+        """Return the sum of the logical sizes of the project's branches."""
         sizes = self.sizes(project)
         return sum(sizes[one.timeline].logical_bytes or 0 for one in project.branches.values() if one.timeline in sizes)
 
     def byte_hours_at(self, now: float) -> float:
-        """The stored size, integrated over time."""
+        """Return the stored size, integrated over time."""
         return self.byte_hours + self.accruing_bytes * max(0, now - self.accrued_at) / 3600
 
     def settle(self, project: Project, now: float) -> None:

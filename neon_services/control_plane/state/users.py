@@ -23,7 +23,7 @@ class Identity:
 
     @property
     def user_id(self) -> str:
-        """An email address can pass to another person, so it is no part of this."""
+        """Derive the user's ID from the issuer and subject. An email address can pass to another person, so it is left out."""
         return str(uuid.uuid5(uuid.uuid5(uuid.NAMESPACE_URL, self.issuer), self.subject))
 
 
@@ -37,7 +37,7 @@ def note_sign_in(state: State, identity: Identity, now: float, until: float, *, 
 
 
 def add_session(holder: ApiKey | User, digest: str, now: float, until: float) -> None:
-    """Expired sessions go, and beyond the limit those that would expire first."""
+    """Add a session. Expired sessions are dropped, and beyond the limit those that would expire first."""
     live = sorted((item for item in holder.sessions.items() if item[1] > now), key=lambda item: -item[1])
     holder.sessions = dict(live[: SESSIONS_MAX - 1]) | {digest: until}
 

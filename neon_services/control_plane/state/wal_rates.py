@@ -29,7 +29,7 @@ class WalRates:
         return self._noted_at is None or now >= self._noted_at + PERIOD_S
 
     def note(self, totals: Mapping[str, float], now: float) -> None:
-        """``totals`` has the bytes that each project has ever written."""
+        """Record a reading of ``totals``, the bytes that each project has ever written."""
         began, at_first = self._first = self._first or (now, totals)
         if self._has_ended(now):
             if self._noted_at is not None:
@@ -46,5 +46,5 @@ class WalRates:
 
 
 def _rates(before: Mapping[str, float], after: Mapping[str, float], seconds: float) -> dict[str, float]:
-    """A project that is new counts from the next period on."""
+    """Return each writing project's bytes per second. A new project counts from the next period on."""
     return {i: (total - before[i]) / seconds for i, total in after.items() if total > before.get(i, total)}

@@ -46,7 +46,7 @@ _DEFAULTS = ("User-Agent", "Accept", "Accept-Encoding", "Content-Type")  # those
 
 
 class ApiPassing:
-    """The request handler."""
+    """Forwards HTTPS requests to the control planes."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         self._upstreams = Upstreams(urls)

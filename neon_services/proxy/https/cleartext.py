@@ -21,12 +21,12 @@ _MAX_PASSWORD_BYTES = 16 * 1024
 
 
 async def read_password(read: Callable[[int], Awaitable[bytes]]) -> str:
-    """The client's PasswordMessage, of which ``read`` gives so many bytes. Raises ProtocolViolation."""
+    """Read the client's PasswordMessage through ``read``, and return the password. Raises ProtocolViolation."""
     return pgwire.cstring(await read_response(read))
 
 
 async def read_response(read: Callable[[int], Awaitable[bytes]]) -> bytes:
-    """The body of its answer to any request for authentication. Raises ProtocolViolation."""
+    """Read the body of the client's answer to any authentication request. Raises ProtocolViolation."""
     head = await read(5)
     length = int.from_bytes(head[1:], "big")
     if head[:1] != b"p" or not 5 <= length <= _MAX_PASSWORD_BYTES:
@@ -37,7 +37,7 @@ async def read_response(read: Callable[[int], Awaitable[bytes]]) -> bytes:
 async def begin_session(
     computes: Computes, target: Target, address: str, startup: Startup, password: str
 ) -> tuple[SqlSession, Callable[[], None]]:
-    """A session as the client has asked for it, and the function that gives its place back. Raises Refusal."""
+    """Open the session that the client asked for, and return it with the function that frees its slot. Raises Refusal."""
 
     held = ExitStack()
 

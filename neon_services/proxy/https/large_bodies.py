@@ -17,7 +17,7 @@ class NoTurn(NeonError):
 
 
 class LargeBodies:
-    """The turns of one proxy."""
+    """One proxy's limits on concurrent large bodies."""
 
     def __init__(self) -> None:
         self._all = asyncio.Semaphore(AT_ONCE)
@@ -52,7 +52,7 @@ class Turn(ExitStack):
 
 
 def structure_bytes(document: bytes | bytearray, most: int) -> int:
-    """The bytes of JSON outside its strings, counted up to ``most``. Parsing them takes up to 25 times as much memory."""
+    """Count the bytes of JSON outside its strings, up to ``most``. Parsing them takes up to 25 times as much memory."""
     plain = document.replace(b"\\\\", b"").replace(b'\\"', b"")
     count = at = 0
     while count <= most:

@@ -34,7 +34,7 @@ def make_runner(
     why_not_ready: Callable[[], str] = lambda: "",
     drain: Drain | None = None,
 ) -> web.AppRunner:
-    """The application, ready to listen. Its handlers are cancelled when their client leaves."""
+    """Build the HTTPS application, ready to listen. Its handlers are cancelled when their client leaves."""
 
     async def ready(_: web.Request) -> web.Response:
         """Report readiness to load balancers, which reach no other port.
@@ -86,7 +86,7 @@ async def _count(request: web.Request, handler: Callable[[web.Request], Awaitabl
 async def _name_client(
     request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
-    """Behind a load balancer, the socket's peer is not the client."""
+    """Give the request its client's real address, because behind a load balancer the socket's peer is not the client."""
     connection = request.transport and request.transport.get_protocol()
     if not isinstance(connection, _Counted):
         raise web.HTTPBadRequest(text="the connection is closed")
@@ -117,7 +117,10 @@ class _Counted(asyncio.Protocol):
         self._http.connection_made(transport)
 
     def close_if_idle(self, _: float) -> None:
-        """A busy client is told by an answer's header, so this one need not hurry."""
+        """Close the connection once it has been quiet for a while.
+
+        A busy client is told by an answer's header, so there is no hurry.
+        """
         if self._transport is not None and not self.is_busy and time.monotonic() > self.active_at + _QUIET_S:
             self._transport.close()
 

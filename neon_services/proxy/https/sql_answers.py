@@ -19,7 +19,7 @@ _dump = json.JSONEncoder(ensure_ascii=False).encode
 
 
 def describe(result: Result, *, raw: bool, arrays: bool) -> dict[str, Any]:
-    """A statement's answer as JSON. Raises ValueError."""
+    """Return a statement's answer as JSON. Raises ValueError."""
     columns = result.columns
     rows: list[Any] = [parse_data_row(row) for row in result.rows]
     if not raw:
@@ -76,7 +76,7 @@ def _parts(result: Result, *, raw: bool, arrays: bool) -> Iterator[str]:
 
 
 def encode_answer(results: list[Result], array_modes: list[bool], *, raw: bool, is_batch: bool) -> list[bytes]:
-    """The body, in parts. Raises ValueError or AnswerTooLarge."""
+    """Encode the body of the answer, in parts. Raises ValueError or AnswerTooLarge."""
     parts, size = [b'{"results": ['] if is_batch else [], 0
     for number, (result, arrays) in enumerate(zip(results, array_modes, strict=True)):
         parts += [b", "] if number else []

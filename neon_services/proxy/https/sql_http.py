@@ -111,7 +111,7 @@ def login_at(target: Target | None, url: urllib.parse.SplitResult, options: Opti
 
 
 def read_statement(value: Any) -> Statement:
-    """``{"query": ..., "params": [...]}``. Raises BadRequest."""
+    """Parse a statement of the form ``{"query": ..., "params": [...]}``. Raises BadRequest."""
     if not isinstance(value, dict) or not isinstance(value.get("query"), str):
         raise BadRequest("invalid body: expected an object with the text 'query'")
     parameters = value.get("params") or []
@@ -136,7 +136,7 @@ def _is_utf8(text: str) -> bool:
 
 
 def begin(headers: Mapping[str, str]) -> str:
-    """The command that begins a batch. Raises BadRequest."""
+    """Return the command that begins a batch. Raises BadRequest."""
     command = "BEGIN"
     if _ISOLATION in headers:
         level = _LEVELS.get(headers[_ISOLATION])
@@ -148,7 +148,7 @@ def begin(headers: Mapping[str, str]) -> str:
 
 
 class SqlOverHttp:
-    """The request handlers."""
+    """The request handlers of ``/sql``."""
 
     def __init__(self, zone: str, pool: SqlPool) -> None:
         self._zone = zone
@@ -156,11 +156,11 @@ class SqlOverHttp:
         self._large_bodies = LargeBodies()
 
     async def preflight(self, _: web.Request) -> web.Response:
-        """OPTIONS /sql: any web page may ask."""
+        """Answer ``OPTIONS /sql``, allowing requests from any web page."""
         return web.Response(status=204, headers=_PREFLIGHT)
 
     async def sql(self, request: web.Request) -> web.StreamResponse:
-        """POST /sql."""
+        """Answer ``POST /sql``."""
         try:
             return await self._answer(request)
         except (BadRequest, Refusal) as error:
@@ -238,7 +238,10 @@ class SqlOverHttp:
         return await _send(request, parts, sent) if turn.is_taken else web.Response(body=b"".join(parts), headers=sent)
 
     async def _in_session(self, login: Login, address: str, run: Callable[[SqlSession], Awaitable[list[bytes]]]) -> list[bytes]:
-        """The compute ends the pool's sessions when a statement needs their database, so any of them can be gone."""
+        """Call ``run`` in a pooled session, and retry if that was dead.
+
+        The compute ends the pool's sessions when a statement needs their database, so any of them can be gone.
+        """
         for _ in range(MAX_IDLE_PER_ENDPOINT + 1):
             with contextlib.suppress(NotBegun):
                 async with self._pool.session(login, address) as session:
@@ -291,7 +294,10 @@ async def _send(request: web.Request, parts: list[bytes], headers: dict[str, str
 
 
 async def _stream(request: web.Request, session: SqlSession, script: str) -> web.StreamResponse:
-    """The headers go first, because a browser repeats a request whose connection ends without any answer."""
+    """Stream a script's results.
+
+    The headers go first, because a browser repeats a request whose connection ends without any answer.
+    """
     response = web.StreamResponse(headers=_FROM_ANYWHERE | {"Content-Type": STREAM_TYPE, "X-Content-Type-Options": "nosniff"})
     await response.prepare(request)
     try:

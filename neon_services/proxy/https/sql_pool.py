@@ -59,7 +59,7 @@ class SqlPool:
 
     @asynccontextmanager
     async def session(self, login: Login, address: str) -> AsyncIterator[SqlSession]:
-        """A session for one request. Raises Refusal, ServerError or NeonError when there is none for this client."""
+        """Lend a session for one request. Raises Refusal, ServerError or NeonError if there is none for this client."""
         task = asyncio.current_task()
         assert task is not None
         self._requests.add(task)
@@ -138,7 +138,7 @@ class SqlPool:
         return True
 
     def _expire(self, login: Login, pooled: _Pooled) -> None:
-        """Too old, or gone. One that is in use ends after that."""
+        """End a session that is too old or closed. A session that is in use ends after its request."""
         if self._forget_idle(login, pooled) or pooled.session.closed:
             self._end(pooled)
 
@@ -154,7 +154,7 @@ class SqlPool:
         self._idle_of_endpoint[login.target.endpoint] += 1
 
     async def _reset(self, login: Login, pooled: _Pooled) -> None:
-        """Temporary tables, locks and settings of this user are not for the next."""
+        """Reset a session, so that its temporary tables, locks and settings do not reach the next request."""
         try:
             async with asyncio.timeout(RESET_TIMEOUT_S):
                 await pooled.session.command("DISCARD ALL")

@@ -181,7 +181,7 @@ class SqlSession(pgclient.PgClient):
             self._chunk = bytearray()
 
     def on_violation(self, error: ProtocolViolation) -> None:
-        """A message, or all of them together, are larger than an answer may be."""
+        """Fail the answer because a message, or all of them together, exceed the size limit."""
         if self._chunk is not None:
             self._chunk += pgwire.error_response(f"a row is too large (max is {SMALL_BYTES} bytes)", "54000", "FATAL")
             self.on_batch_end()
@@ -263,7 +263,7 @@ class SqlSession(pgclient.PgClient):
 
 
 async def log_in(compute: Compute, parameters: dict[str, str], password: str | Keys) -> SqlSession:
-    """A session of this user. Raises OSError when the compute cannot be reached, ServerError when it refuses."""
+    """Open a session as this user. Raises OSError if the compute cannot be reached, and ServerError if it refuses."""
     try:
         return await pgclient.connect(  # type: ignore[return-value]
             compute.host,
@@ -281,7 +281,7 @@ async def log_in(compute: Compute, parameters: dict[str, str], password: str | K
 
 
 def _extended(sql: str, parameters: Sequence[str | None]) -> bytes:
-    """The messages for one statement; Postgres finds out the parameters' types."""
+    """Return the messages for one statement; Postgres finds out the parameters' types."""
     values = [_value(parameter) for parameter in parameters]
     return (
         message(b"P", b"\0" + sql.encode() + b"\0" + struct.pack("!h", 0))

@@ -13,7 +13,7 @@ _ELEMENT = {known.array_oid: known.oid for known in _types if known.array_oid an
 
 
 def to_text(value: Any) -> str | None:
-    """A JSON parameter as Postgres's text; None is NULL."""
+    """Convert a JSON parameter to Postgres's text. None is NULL."""
     if value is None or isinstance(value, str):
         return value
     return _array_item(value) if isinstance(value, list) else _dump(value)
@@ -36,12 +36,12 @@ def _array_item(value: Any) -> str:
 
 
 def is_nested(type_oid: int) -> bool:
-    """Whether ``to_json`` parses values of this type into lists and objects."""
+    """Return whether ``to_json`` parses values of this type into lists and objects."""
     return type_oid in _JSON or type_oid in _ELEMENT
 
 
 def to_json(text: str | None, type_oid: int) -> Any:
-    """Postgres's text as JSON. What JSON cannot say without loss stays text. Raises ValueError."""
+    """Convert Postgres's text to a JSON value. What JSON cannot represent without loss stays text. Raises ValueError."""
     if text is None:
         return None
     if type_oid == _BOOL:
@@ -58,7 +58,7 @@ def to_json(text: str | None, type_oid: int) -> Any:
 
 
 def _parse_array(text: str, element: int) -> list[Any]:
-    """An array's text, such as ``{1,NULL}`` or ``[0:1]={{"a b"},{c}}``; the bounds are left out. Raises ValueError."""
+    """Parse an array's text, such as ``{1,NULL}`` or ``[0:1]={{"a b"},{c}}``, ignoring the bounds. Raises ValueError."""
     at = text.index("{")
     stack: list[list[Any]] = []
     while True:
@@ -86,7 +86,7 @@ def _parse_array(text: str, element: int) -> list[Any]:
 
 
 def _quoted(text: str, at: int) -> tuple[str, int]:
-    """The item that begins behind a quotation mark, and the place behind its end."""
+    """Return the item that begins after a quotation mark, and the position after its end."""
     parts: list[str] = []
     while True:
         quote, escape = text.index('"', at), text.find("\\", at)

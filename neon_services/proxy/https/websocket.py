@@ -51,7 +51,7 @@ class _Frames:
         raise ProtocolViolation("only binary frames are understood")
 
     async def read(self, count: int) -> bytes:
-        """Exactly so many bytes. Raises ConnectionResetError."""
+        """Read exactly ``count`` bytes. Raises ConnectionResetError."""
         parts = bytearray()
         while len(parts) < count:
             more = await self.next()
@@ -63,7 +63,7 @@ class _Frames:
 
 
 class PostgresOverWebSocket:
-    """The request handler."""
+    """The handler of WebSocket requests."""
 
     def __init__(
         self,

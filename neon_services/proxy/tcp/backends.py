@@ -124,7 +124,7 @@ class Backend:
 
 
 def is_private(compute: Compute, *, network_is_encrypted: bool) -> bool:
-    """Whether TLS adds nothing on the way to it."""
+    """Return whether the path to the compute is loopback or encrypted, so that TLS adds nothing."""
     try:
         return network_is_encrypted or ipaddress.ip_address(compute.host).is_loopback
     except ValueError:  # a name

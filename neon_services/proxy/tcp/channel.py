@@ -92,7 +92,7 @@ class Channel:
             await until_ready(self.socket, to_write=True)
 
     async def read(self, count: int) -> bytes:
-        """Exactly so many bytes. Raises ConnectionResetError."""
+        """Read exactly ``count`` bytes. Raises ConnectionResetError."""
         await self.flush()
         buffer, filled = bytearray(count), 0
         while filled < count:
@@ -107,14 +107,17 @@ class Channel:
         return bytes(buffer)
 
     async def read_message(self) -> tuple[bytes, bytes]:
-        """Tag and body of a message of a login. Raises ConnectionResetError, ProtocolViolation."""
+        """Read a message of a login, and return its tag and body. Raises ConnectionResetError, ProtocolViolation."""
         head = await self.read(5)
         if not 4 <= (length := int.from_bytes(head[1:], "big")) <= _MESSAGE_MAX_BYTES:
             raise ProtocolViolation(f"a message has the invalid length {length}")
         return head[:1], await self.read(length - 4)
 
     async def say_last(self, message: bytes) -> None:
-        """Closing over unread input would reset the connection, and could discard the message."""
+        """Send a last message and end the connection gracefully.
+
+        Closing over unread input would reset the connection, and could discard the message.
+        """
         self.write(message)
         with suppress(OSError):  # the peer has left, or does not read
             async with asyncio.timeout(GOODBYE_TIMEOUT_S):
@@ -125,7 +128,7 @@ class Channel:
                     pass
 
     def shut_down(self) -> None:
-        """The task or thread that uses it sees the end of the connection."""
+        """Shut the socket down, so that the task or thread that uses it sees the end of the connection."""
         with suppress(OSError):  # it has ended already
             self.socket.shutdown(socket.SHUT_RDWR)
 

@@ -39,7 +39,7 @@ class _Fields:
 
 
 def read_hello(received: bytes) -> bytes | int:
-    """The ClientHello at the front of a connection, or how many bytes there must be before it is worth another look.
+    """Return the ClientHello at the front of a connection, or else how many bytes are needed before another try.
 
     It may be spread over several records. Raises ProtocolViolation.
     """
@@ -66,7 +66,7 @@ def read_hello(received: bytes) -> bytes | int:
 
 
 def server_name(hello: bytes) -> str | None:
-    """The host that the client wants, in lower case; None when it does not say. Raises ProtocolViolation."""
+    """Return the host that the client wants, in lower case, or None when it does not say. Raises ProtocolViolation."""
     fields = _Fields(hello)
     fields.take(_VERSION_AND_RANDOM_BYTES)
     fields.vector(1)  # session id

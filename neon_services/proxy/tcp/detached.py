@@ -32,7 +32,10 @@ class DetachedSessions:
         self.logins = asyncio.Semaphore(_LOGINS_AT_ONCE)
 
     def note_login(self, endpoint: str) -> None:
-        """The endpoint runs. Its idle sessions follow soon, because only a backend notices what that client changes."""
+        """Note that a client has logged in, so the endpoint runs.
+
+        Its idle sessions resume soon, because only a backend notices what that client changes.
+        """
         if self._of_endpoint[endpoint]:
             self._reached.add(endpoint)
             self._arrived.set()

@@ -75,7 +75,7 @@ def may_keep(compute: Compute, startup: Startup) -> bool:
 
 
 def first_packet(compute: Compute, startup: Startup, *, ends_tls: bool = False) -> bytes:
-    """The startup packet, which asks for a kept session where that is possible, and for TLS to end after its login."""
+    """Return the startup packet, which asks for a kept session where that is possible, and for TLS to end after its login."""
     return (
         startup.packet_with(_PARAMETER, b"new-clear" if ends_tls else b"new") if may_keep(compute, startup) else startup.packet
     )
@@ -217,7 +217,7 @@ class KeptSession:
                 is_new = False
 
     async def _resume(self, snapshot: memoryview, detached_at: float) -> Backend:
-        """This wakes the endpoint. Raises Refusal, whose kind is the reason."""
+        """Wake the endpoint and resume the session. Raises Refusal, whose kind is the reason."""
         with _reasons():
             async with self.order.turn(self.target.endpoint):
                 return await self.computes.reach_again(self.target, self.address, partial(self._connect, snapshot, detached_at))

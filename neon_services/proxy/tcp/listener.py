@@ -85,7 +85,7 @@ class PostgresFront:
         network_is_encrypted: bool = False,
         drain: Drain | None = None,
     ) -> None:
-        """``most``: so many connections may be open at once."""
+        """Set up the listener, which allows ``most`` open connections at once."""
         self._allow_cleartext = allow_cleartext
         self._is_private = partial(is_private, network_is_encrypted=network_is_encrypted)
         self._zone = zone
@@ -248,7 +248,7 @@ class PostgresFront:
         await self._computes.cancel(endpoint, address, packet, pooled=asks_for_pooler(host))
 
     async def _serve_startup(self, client: _Client, host: str | None, startup: Startup, link: Link | None) -> None:
-        """The session of a client whose startup packet the proxy has read. Raises Refusal."""
+        """Serve the session of a client whose startup packet the proxy has read. Raises Refusal."""
         target = await self._computes.find(endpoint_of_host(host, self._zone), startup.options)
         if target is None:
             await self._serve_by_password(client, startup.plain)
@@ -262,7 +262,10 @@ class PostgresFront:
         target, opened = replace(target, pooled=False), {(link.compute.host, link.compute.port): link}
 
         async def connect(compute: Compute) -> Backend:
-            """The link has waited for the client's handshake, and its compute may have stopped meanwhile."""
+            """Use the early link only if it leads to this compute.
+
+            It has waited for the client's handshake, and its compute may have stopped meanwhile.
+            """
             ready = opened.pop((compute.host, compute.port), None)
             packet = first_packet(compute, with_certificate(startup, client.certificate), ends_tls=self._is_private(compute))
             return await Backend.connect(compute, packet, ready, client.certificate)
@@ -306,7 +309,7 @@ class PostgresFront:
         return await log_in(compute, packet, credential, in_clear=self._is_private(compute))
 
     async def _serve_by_password(self, client: _Client, startup: Startup) -> None:
-        """The last way of naming an endpoint is in front of the password, so it must be shown to us."""
+        """Serve a client that names its endpoint in front of its password, which it must therefore send in cleartext."""
         client.channel.write(pgwire.AUTHENTICATION_CLEARTEXT)
         async with asyncio.timeout(self._timeout_s):
             endpoint, password = split_password(await read_password(client.channel.read))
@@ -376,7 +379,7 @@ async def _receive(client: socket.socket, count: int) -> bytes:
 
 
 async def _read_packet(opening: Channel) -> bytes:
-    """A packet without a tag, with its length."""
+    """Read a packet that has no tag, and return it with its length field."""
     head = await opening.read(4)
     length = int.from_bytes(head, "big")
     if not 8 < length <= pgwire.MAX_STARTUP_BYTES:

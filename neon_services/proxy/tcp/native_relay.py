@@ -62,7 +62,7 @@ class Copying:
     """A thread for every four cores, and their sessions. Raises ConfigError when the compiled library is missing."""
 
     def __init__(self, linger_s: float) -> None:
-        """``linger_s``: how long the rest of an ended session may take to reach the other side."""
+        """Start the threads. ``linger_s`` is how long the rest of an ended session may take to reach the other side."""
         self._library = _library()
         self._numbers = itertools.count()
         self._sessions: dict[int, tuple[tuple[Channel, Channel], Callable[[], None]]] = {}
@@ -128,7 +128,7 @@ class Copying:
 
 
 def take_from_loop(opening: Opening) -> socket.socket:
-    """The connection as a socket that the event loop has nothing to do with. Raises ConnectionResetError when it has ended."""
+    """Detach the connection from the event loop, and return its socket. Raises ConnectionResetError if it has ended."""
     if opening.ended or opening.transport.is_closing() or opening.take_rest():  # nothing may have come that nobody asked for
         raise ConnectionResetError("the connection ended too early")
     taken = socket.socket(fileno=os.dup(opening.transport.get_extra_info("socket").fileno()))

@@ -28,7 +28,7 @@ _CERTIFICATE, _OTHER_PARAMETERS_BYTES = b"neon_proxy.certificate", 64
 
 @functools.lru_cache(maxsize=4)
 def channel_binding(certificate: bytes) -> bytes | None:
-    """RFC 5929's tls-server-end-point; None for a certificate whose signature names no hash."""
+    """Return RFC 5929's tls-server-end-point, or None for a certificate whose signature names no hash."""
     try:
         algorithm = load_der_x509_certificate(certificate).signature_hash_algorithm
     except (ValueError, UnsupportedAlgorithm):

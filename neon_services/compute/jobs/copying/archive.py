@@ -40,7 +40,10 @@ class Entry:
 
     @property
     def has_own_owner(self) -> bool:
-        """The sequence of an identity column has no statement that drops it, and follows its table."""
+        """Return whether the object has an owner of its own.
+
+        The sequence of an identity column has no statement that drops it, and follows its table.
+        """
         return self.kind in _OWNED and bool(self.drop)
 
 

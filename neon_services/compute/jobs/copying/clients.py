@@ -86,7 +86,7 @@ class Clients:
         return make_conninfo(host=host, port=port, user=role, dbname=database, client_encoding="utf8")
 
     async def connect(self, database: str) -> Session:
-        """A session of the temporary role."""
+        """Open a session of the temporary role."""
         conninfo = self._conninfo(self.role, database)
         return await psycopg.AsyncConnection.connect(
             conninfo, password=self._password, options=_OPTIONS, autocommit=True, prepare_threshold=None
@@ -103,7 +103,7 @@ class Clients:
         )
 
     async def dump(self, program: str, database: str, *options: str) -> bytes:
-        """The output of pg_dump or pg_dumpall, which read only catalogs. Raises CopyRefused."""
+        """Return the output of pg_dump or pg_dumpall, which read only catalogs. Raises CopyRefused."""
         arguments = ["--encoding=UTF8", "--dbname", self._conninfo(SUPERUSER, database), *options]
         environment = {"PATH": os.defpath, "PGOPTIONS": session_options(self.server.major)}
         process = await asyncio.create_subprocess_exec(

@@ -56,7 +56,7 @@ async def copy_cluster(
 
 
 async def _read_roles(source: Clients, admin: Session) -> bytes:
-    """SQL for the server itself, which knows no meta-commands."""
+    """Dump the roles as SQL without meta-commands, which the server itself does not know."""
     key = secrets.token_hex()
     script = await source.dump("pg_dumpall", "postgres", "--roles-only", "--no-role-passwords", f"--restrict-key={key}")
     for line in (f"\\restrict {key}", f"\\unrestrict {key}", f"CREATE ROLE {SUPERUSER};"):

@@ -31,7 +31,7 @@ _RANDOM = {
 
 
 def definitions() -> str:
-    """The SQL that creates them."""
+    """Return the SQL that creates the masking functions."""
     functions = [
         ("random_int_between(int, int)", "int", "($1 + floor(random() * ($2::float8 - $1 + 1)))::int"),
         ("random_date_between(timestamptz, timestamptz)", "timestamptz", "$1 + random() * ($2 - $1)"),

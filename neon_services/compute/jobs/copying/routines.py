@@ -38,7 +38,10 @@ async def read_superuser_routines(admin: Session) -> set[int]:
 
 
 async def read_harmless_routines(admin: Session) -> dict[int, list[str]]:
-    """Their signatures, by their own OID or that of their extension. Checks, indexes and triggers may use them."""
+    """Return the signatures of harmless routines, by their own OID or that of their extension.
+
+    Checks, indexes and triggers may use them.
+    """
     found = defaultdict(list)
     for oid, signature in await (await admin.execute(_HARMLESS.encode())).fetchall():
         found[oid].append(signature)

@@ -142,7 +142,10 @@ class Rows:
                     await loader.execute("SELECT pg_catalog.setval(%s, %s, %s)", (name, *state))
 
     def _keeps(self, sequence: Path, fed: list[Path]) -> bool:
-        """A sequence holds a value of the columns that it feeds. If one of its uses is unknown, or all, it may feed any."""
+        """Return whether a sequence's value is copied.
+
+        A sequence holds a value of the columns that it feeds, and may feed any if some or all of its uses are unknown.
+        """
         own = next((rule for rule in self._rules if rule.path == sequence), None)
         return own.keep if own is not None else bool(fed) and all(all(use) and use not in self._hidden for use in fed)
 
@@ -183,7 +186,10 @@ def _expression(rule: Rule) -> sql.Composable:
 
 
 async def _check_expression(reader: Session, rule: Rule) -> None:
-    """PREPARE reads no row, WHERE takes no aggregate or set, and the binary protocol takes no second statement."""
+    """Check a rule's expression without running it.
+
+    PREPARE reads no row, WHERE takes no aggregate or set, and the binary protocol takes no second statement.
+    """
     statement = sql.SQL("PREPARE rule AS SELECT FROM {} WHERE {} IS NULL")
     try:
         await reader.execute(statement.format(sql.Identifier(*rule.path[1:3]), _expression(rule)), binary=True)

@@ -33,7 +33,7 @@ class Column:
         return _digest((*path, self.identities[path]) if path in self.identities else path)
 
     def is_among(self, approved: set[str]) -> bool:
-        """Releases before 0.8.0 stored the digests of names alone."""
+        """Return whether the column's digest is approved. Releases before 0.8.0 stored the digests of names alone."""
         return any(self.digest(path) in approved or _digest(path) in approved for path in (self.path, *self.inherits))
 
 

@@ -101,7 +101,10 @@ class Restore:
     loader: Session  #: the temporary role's, from ``before_rows`` on
 
     def __init__(self, schema: Schema, target: Clients, admin: Session, sessions: contextlib.AsyncExitStack) -> None:
-        """``admin``: the superuser's session in the database. ``sessions`` closes those that this opens."""
+        """Prepare the restore.
+
+        ``admin`` is the superuser's session in the database, and ``sessions`` closes those that the restore opens.
+        """
         self._schema, self._target, self._admin, self._sessions = schema, target, admin, sessions
         self._extension_owners: dict[str, str] = {}  # of the tables that are lent to the temporary role
         self._borrowed: dict[int, Entry] = {}
@@ -112,7 +115,7 @@ class Restore:
         self._stale: list[Entry] = []  # materialized views that are still to be computed
 
     async def before_rows(self) -> None:
-        """Extensions, types, functions and tables."""
+        """Create the extensions, types, functions and tables."""
         await self._admin.execute("SET check_function_bodies = off; SET search_path = ''")
         if not self._schema.has_public:
             await self._admin.execute("DROP SCHEMA public")
@@ -127,7 +130,7 @@ class Restore:
             await self._as_loader(f"hypertable {name}", statements)
 
     async def after_rows(self) -> None:
-        """Indexes, constraints and triggers."""
+        """Create the indexes, constraints and triggers."""
         await self.loader.close()  # a setting may name an object that did not exist at its login
         self.loader = await self._sessions.enter_async_context(await self._target.connect(self._schema.database))
         while self._waiting:
@@ -156,7 +159,10 @@ class Restore:
             views = waiting
 
     async def _compute_one(self, view: Entry) -> str | None:
-        """REFRESH runs as the view's owner, which is never a superuser, and allows no SET ROLE."""
+        """Refresh one materialized view.
+
+        REFRESH runs as the view's owner, which is never a superuser, and allows no SET ROLE.
+        """
         role, is_lent = self._target.role, view.owner in self._superusers and view.id not in self._borrowed
         joins = view.owner not in (*self._superusers, self._target.privileged_role)
         if is_lent:
@@ -171,7 +177,7 @@ class Restore:
         return failure
 
     async def _try(self, title: str, statement: str, tolerated: tuple[str, ...]) -> str | None:
-        """The SQLSTATE, when it has failed with one of these."""
+        """Run a statement, and return its SQLSTATE if it fails with a tolerated one."""
         await self.loader.execute(f"{_RESET}; SET search_path = public")
         try:
             await self.loader.execute(statement.encode())
@@ -183,7 +189,7 @@ class Restore:
         return None
 
     async def hand_over(self) -> None:
-        """Owners, privileges, settings, the remaining materialized views, and event triggers."""
+        """Restore the owners, privileges, settings, remaining materialized views, and event triggers."""
         for table, owner in self._extension_owners.items():
             await execute(self._admin, "ALTER TABLE {} OWNER TO {}", sql.SQL(table), owner)
         for entry in sorted(self._borrowed.values(), key=lambda entry: entry.kind == "SEQUENCE"):  # those follow their tables
@@ -254,7 +260,10 @@ class Restore:
                 await execute(self._admin, "GRANT EXECUTE ON ROUTINE {} TO {}", sql.SQL(signature), self._target.role)
 
     async def _open_extension_tables(self) -> None:
-        """A foreign key takes a privilege on the other table, and inheritance its ownership."""
+        """Give the temporary role access to extensions' tables.
+
+        A foreign key needs a privilege on the other table, and inheritance needs its ownership.
+        """
         for table, is_parent in self._schema.extension_tables.items():
             query = "SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = to_regclass(%s)"
             for owner in await column(self._admin, query, table):

@@ -63,7 +63,7 @@ class Situation:
 
 
 def choose(own: Situation, statuses: Sequence[HostStatus], lost: Mapping[str, str]) -> Choice:
-    """``lost`` has the hosts that can never continue our WAL, each with the reason."""
+    """Choose the host to stream from. ``lost`` has the hosts that can never continue our WAL, each with the reason."""
     ours = [status for status in statuses if not status.problem and status.system_id == own.order.system_id]
     # A host on an older timeline than another, or than the recorded one, is a former primary or has yet to catch up.
     newest = max([own.order.history[-1][0], *(status.wal_timeline for status in ours)])

@@ -41,7 +41,10 @@ def host_version(postgres: Path, provider: str, locale: str) -> str:
 
 
 def mismatches(postgres: Path, collations: Iterable[Collation]) -> list[str]:
-    """The built-in provider's collations are the same in all builds of a major."""
+    """Describe the collations whose version differs on this host.
+
+    The built-in provider's collations are the same in all builds of a major.
+    """
     return [
         f"{one.name} ({one.locale}: {one.version or 'no version'} at the source, {ours or 'no version'} here)"
         for one in collations

@@ -38,7 +38,7 @@ WHERE current_setting('full_page_writes')::boolean
 
 
 async def copied_pieces(archive: AsyncIterator[bytes]) -> AsyncIterator[tuple[str, bytes]]:
-    """The files of a tar that the pageserver stores, each in one piece or more. Raises ProtocolViolation."""
+    """Yield the files of a tar that the pageserver stores, each in one piece or more. Raises ProtocolViolation."""
     held = bytearray()
 
     async def take(size: int) -> bytes:
@@ -139,7 +139,7 @@ class FirstCopy(Follower):
         return msgspec.structs.replace(origin, history=after.history or status.history)
 
     async def _copy_archive(self, session: Session, pageserver: PgClient, origin: Origin, stored: dict[str, int]) -> Origin:
-        """BASE_BACKUP cannot skip, so the source sends what is stored again."""
+        """Copy the source with BASE_BACKUP. It cannot skip files, so the source sends again what is stored already."""
         rate_mb, to_skip = self.order.max_rate_mb, Counter(stored)
         pace = f"CHECKPOINT 'spread', MAX_RATE {rate_mb << 10}" if rate_mb else "CHECKPOINT 'fast'"
         backup, has_begun = BaseBackup(session, f"LABEL '{APPLICATION_NAME}', {pace}"), False

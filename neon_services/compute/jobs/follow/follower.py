@@ -38,7 +38,7 @@ class Follower(abc.ABC):
     """Carries out one order."""
 
     def __init__(self, order: Order, directory: Path) -> None:
-        """``directory`` is for files that no other user may read."""
+        """Prepare the order. ``directory`` is for files that no other user may read."""
         self.order, self.directory = order, directory
         self._report = Report()
         given = order.login
@@ -71,7 +71,7 @@ class Follower(abc.ABC):
         return self._report
 
     async def answer(self, question: str) -> tuple[str, list[str]]:
-        """The obstacle and the warnings; see ``protocols.follow.Request``."""
+        """Return the obstacle and the warnings for a question of ``protocols.follow.Request``."""
         return self._report.message or "the first copy is not complete", []
 
     def verify(self, wish: Verify) -> None:  # noqa: B027 - a physical follower has the source's own pages

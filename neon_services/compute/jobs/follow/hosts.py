@@ -87,7 +87,10 @@ async def probe_all(logins: Mapping[str, Login], slot: str) -> list[HostStatus]:
 
 
 async def _ping(login: Login) -> Reach:
-    """libpq's own ping blocks. A name may have several addresses, of which each must refuse."""
+    """Find out whether the host is reachable, without libpq's own ping, which blocks.
+
+    A name may have several addresses, of which each must refuse.
+    """
     reach: Reach = "silent"
     try:
         async with asyncio.timeout(_PING_TIMEOUT_S):
@@ -149,7 +152,7 @@ def objection(status: HostStatus, order: Order, our_version: int) -> str:
 
 
 def best(statuses: Iterable[HostStatus]) -> HostStatus | None:
-    """The primary of the newest WAL timeline, or else the standby that has the most of it."""
+    """Return the primary of the newest WAL timeline, or else the standby that has the most of that timeline."""
     return max(statuses, key=lambda status: (status.wal_timeline, not status.is_standby, status.lsn), default=None)
 
 
@@ -158,7 +161,7 @@ async def drop_slot(session: Session, slot: str) -> None:
 
 
 async def renew_slot(session: Session, slot: str) -> None:
-    """A slot that keeps WAL from the last checkpoint on."""
+    """Create the slot again, so that it keeps WAL from the last checkpoint on."""
     await drop_slot(session, slot)
     await column(session, "SELECT pg_create_physical_replication_slot(%s, true)", slot)
 

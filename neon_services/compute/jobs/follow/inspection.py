@@ -45,7 +45,7 @@ class Inspection(Follower):
             self.say("stopped", str(error), is_final=True)
 
     async def _check_login(self) -> None:
-        """A new one, of a source that is followed."""
+        """Check a new login for a source that is already followed."""
         if self.order.is_logical:  # Aurora refuses a part of the probe below
             async with connect(self.primary_login, "database") as session:
                 if self.order.subscriber_id and not (await column(session, _SLOTS, self.order.slot))[0]:

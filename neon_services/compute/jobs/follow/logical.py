@@ -95,7 +95,10 @@ class LogicalFollower(Follower):
             await asyncio.wait([task])
 
     async def _guard_source(self) -> None:
-        """Production must not wait for a long round. It ends with the subscription, also if ``run`` is not called again."""
+        """Protect the source in a task of its own, because production must not wait for a long round.
+
+        The task ends with the subscription, even if ``run`` is not called again.
+        """
         while not self._report.is_final:
             await asyncio.sleep(_PERIOD_S if self.order.is_copied else _GUARD_PERIOD_S)
             try:
@@ -169,7 +172,10 @@ class LogicalFollower(Follower):
         return obstacle, [*warnings, *writers.warnings(), *([behind] if behind and not obstacle else [])]
 
     async def _cutover(self) -> tuple[str, list[str]]:
-        """The rows come first, so that nobody is told to stop production before the long part."""
+        """Return the obstacle to the cutover and the warnings.
+
+        The rows are checked first, so that the operator is not told to stop production before the long part.
+        """
         if self._reconciler.uncompared() is None and (obstacle := await self._sync()):
             return obstacle, []
         obstacle = self._why_rows_may_differ() or await self._why_source_may_write() or await self._sync(is_fenced=True)
@@ -182,7 +188,10 @@ class LogicalFollower(Follower):
         return self._fence.obstacle(writers), writers.warnings()
 
     async def _recheck(self) -> None:
-        """The source should be quiet now, so this takes no snapshots; a mismatch only calls for a real comparison."""
+        """Check the rows again without snapshots, because the source should be quiet now.
+
+        A mismatch only calls for a real comparison.
+        """
         reconciler = self._reconciler
         async with self._subscription() as subscription, reconciler.source() as source:
             if await reconciler.reconcile(subscription, waits=True, is_fenced=True) or self._report.message:
@@ -282,7 +291,7 @@ class LogicalFollower(Follower):
             await self._copy_unreplicated()  # so that a cutover finds little left to copy
 
     async def _compare_once(self, max_rate_mb: int) -> list[str]:
-        """The tables that need another snapshot."""
+        """Compare the tables once, and return those that need another snapshot."""
         reconciler, found = self._reconciler, self._comparison
 
         def progress(size: int) -> None:

@@ -45,7 +45,7 @@ class Orders:
         self._asked_at = time.monotonic()
 
     async def handle(self, request: web.Request) -> web.Response:
-        """``POST /follow``, with a ``Request`` and ``spec``."""
+        """Handle ``POST /follow``, whose body has a ``Request`` and ``spec``."""
         body = await request.json()
         asked = convert(body, Request)
         follower, work = await self._take(asked, parse_spec(body["spec"]))

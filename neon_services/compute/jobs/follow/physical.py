@@ -53,7 +53,7 @@ class _Unfit(NeonError):
 
 
 class PhysicalFollower(Follower):
-    """Runs until its walproposer ends."""
+    """A follower by physical replication, which runs until its walproposer ends."""
 
     def __init__(self, order: Order, directory: Path, spec: ComputeSpec, pg_version: int, postgres: Path) -> None:
         super().__init__(order, directory)
@@ -127,7 +127,10 @@ class PhysicalFollower(Follower):
                 await asyncio.gather(stream, return_exceptions=True)
 
     def _note_slots(self, statuses: list[HostStatus]) -> None:
-        """A stream survives a change of the password, but the sessions that advance the slot fail."""
+        """Record how much WAL the slots retain.
+
+        A stream survives a change of the password, but the sessions that advance the slot fail.
+        """
         self._slot_lsns |= {status.host: status.slot_lsn for status in statuses if not status.problem}
         running = [status for status in statuses if status.reach == "up" and self._slot_lsns.get(status.host)]
         self._report.slot_bytes = max(
@@ -160,7 +163,7 @@ class PhysicalFollower(Follower):
         return Situation(self.order, self._pg_version, self._end_lsn, self._streams_from, has_shut_down, self._is_stalled)
 
     def _apply(self, choice: Choice, probed_at: float) -> HostStatus | None:
-        """Returns the host for a new stream."""
+        """Carry out a choice, and return the host for a new stream, if any."""
         self._must_end_stream = not isinstance(choice, Keep)
         match choice:
             case Stream(status):
@@ -188,7 +191,10 @@ class PhysicalFollower(Follower):
             self.say("following", f"the standby {status.host} receives no WAL from its primary" if is_cut_off else "")
 
     async def _keep_slot(self, status: HostStatus, is_lost: bool, end_lsn: Lsn) -> None:
-        """A slot that an operator has dropped to save the disk comes back only when we keep up again."""
+        """Maintain our slot on a host.
+
+        A slot that an operator has dropped to save the disk comes back only when we keep up again.
+        """
         keeps_up = self._streams_from is not None and status.lsn - end_lsn < _CAUGHT_UP_BYTES
         if status.system_id != self.order.system_id or not (status.slot_lsn or (keeps_up and not is_lost)):
             return
@@ -235,7 +241,10 @@ class PhysicalFollower(Follower):
         await self._tell()
 
     async def _stream_until_end(self, status: HostStatus) -> "asyncio.Task[None] | None":
-        """Returns the append if one has stalled; it continues after the source is disconnected."""
+        """Stream from a host until the stream ends.
+
+        Return the append if one has stalled, which continues after the source is disconnected.
+        """
         # The overlap stays within one segment, because the slot keeps no earlier one.
         end_lsn, segment_end = self._end_lsn, (segment_number(self._end_lsn) + 1) * WAL_SEGMENT_SIZE
         start_lsn = Lsn(
@@ -277,7 +286,10 @@ class PhysicalFollower(Follower):
         return None
 
     async def _without_large_copies(self, passed: Passed, host: str) -> Passed:
-        """The pageserver, which other projects share, makes such a copy in its memory."""
+        """Cut the WAL off before a FILE_COPY of a large database.
+
+        The pageserver, which other projects share, makes such a copy in its memory.
+        """
         for lsn, template in (copy for copy in passed.file_copies if copy[0] >= self._end_lsn):
             async with connect(self.logins[host]) as session:
                 if await column(session, _IS_LARGE, template):
@@ -302,7 +314,7 @@ class PhysicalFollower(Follower):
             path.unlink(missing_ok=True)
 
     async def _keep_surveying(self) -> None:
-        """A cutover needs the result when the source has stopped."""
+        """Survey the source periodically, because a cutover needs the result when the source has stopped."""
         while True:
             has_surveyed = await self._survey()
             await asyncio.sleep(_SURVEY_S if has_surveyed else _SEARCH_S)
@@ -372,7 +384,10 @@ def _joined(messages: list[XLogData], lsn: int) -> bytes:
 
 
 def _without_overlap(passed: Passed, ours: bytes, end_lsn: Lsn, first_record_lsn: Lsn, host: str) -> bytes:
-    """``ours`` is the WAL before ``end_lsn``. Raises _Unfit when the source has other WAL there."""
+    """Return the WAL after ``end_lsn``.
+
+    ``ours`` is the WAL before that LSN. Raises _Unfit if the source has other WAL there.
+    """
     begin, end = max(passed.start_lsn, first_record_lsn), min(passed.start_lsn + len(passed.wal), end_lsn)
     ours_lsn = end_lsn - len(ours)
     if begin < end and passed.wal[begin - passed.start_lsn : end - passed.start_lsn] != ours[begin - ours_lsn : end - ours_lsn]:

@@ -22,7 +22,7 @@ class Progress:
         self.arrived(self.arrived_lsn)
 
     def arrived(self, lsn: int) -> None:
-        """Every record that ends up to there is committed here."""
+        """Note that every record that ends at or before this LSN is committed here."""
         self.arrived_lsn = lsn
         while self._marks and self._marks[0][1] <= lsn:
             self._complete_at = max(self._marks.popleft()[0], self._complete_at or 0)

@@ -34,7 +34,10 @@ class ShutdownWatch:
         return self._checkpoint_at is not None
 
     def wal_has_arrived(self, *, is_from_standby: bool) -> None:
-        """``is_from_standby``: it ends with a shutdown checkpoint, and a standby's stream does not end after that."""
+        """Note that WAL has arrived.
+
+        ``is_from_standby`` says that it ends with a shutdown checkpoint, after which a standby's stream does not end.
+        """
         self._checkpoint_at, self._statuses = time.monotonic() if is_from_standby else None, []
 
     def primary_has_stopped(self) -> None:

@@ -101,7 +101,7 @@ def _heap_writes(batch: WalBatch, database: int, detail: Detail) -> np.ndarray:
 
 
 def ends_in(batch: WalBatch, database: int, major: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """The xids that end here, sorted; for each its commit, whose LSN is 0 for an abort; and the files that they drop."""
+    """Return the sorted xids that end in this batch, their commits (with LSN 0 for an abort), and the files that they drop."""
     records = batch.records
     rows = np.flatnonzero(are_dated(records) & (records["info"] & xact.OPCODE_MASK != xact.PREPARE))
     ends, own = np.zeros(len(rows), _COMMIT), records[rows]
@@ -123,7 +123,10 @@ def ends_in(batch: WalBatch, database: int, major: int) -> tuple[np.ndarray, np.
 async def committed(
     wal: WalReader, database: int, start: int, end: int, xid: int | None = None, *, detail: Detail
 ) -> AsyncIterator[np.ndarray]:
-    """The writes of transactions whose commits end after ``start``, up to ``end``; each whole in one array. Raises NoWal."""
+    """Yield the writes of transactions whose commits end after ``start``, up to ``end``; each whole in one array.
+
+    Raises NoWal.
+    """
     horizon, waiting = await wal.rewind(start, xid), list[tuple[np.ndarray, np.ndarray]]()
     first_xid = horizon.xid
     async for batch in wal.read(horizon.lsn, end):

@@ -89,7 +89,10 @@ def require_tables(names: Sequence[str], tables: Collection[Table]) -> None:
 def candidates(
     before: Past, after: Past, fork: Past | None, pages: Pages, names: Sequence[str]
 ) -> tuple[list[Difference], list[str]]:
-    """The tables that may differ, and notes. After a ``fork``, branches give the same numbers to different objects."""
+    """Return the tables that may differ, and notes.
+
+    After a ``fork``, branches give the same numbers to different objects.
+    """
     found, notes, unlogged = [], list[str](), []
     shared = {table.oid: (table.file, table.shape) for table in (fork or before).tables}
     for old, new, is_same in _pairs(before, after, set(shared)):

@@ -99,7 +99,7 @@ class Difference:
     """The difference in one table's rows between two moments. A side's table is None if it did not exist then."""
 
     def __init__(self, before: Side, after: Side, common: Container[int]) -> None:
-        """``common``: the numbers that mean the same column on both sides."""
+        """Prepare the comparison. ``common`` has the numbers that mean the same column on both sides."""
         self.before, self.after = before, after
         self.gap = ""  #: why changed rows may be missing
         self.most_updated = self.most_deleted = self.most_rekeyed = math.inf  #: by the WAL
@@ -164,7 +164,7 @@ class Difference:
             most -= count
 
     async def rows(self, most: int, most_bytes: int) -> tuple[list[RowChange], int]:
-        """The first that fit, and about their size."""
+        """Return the first changed rows that fit the limits, and their approximate size."""
         found, size = list[RowChange](), 0
         for old, new in self._batches(most):
             before, after = await asyncio.gather(self.before.rows(old), self.after.rows(new))

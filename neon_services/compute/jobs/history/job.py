@@ -204,7 +204,7 @@ class _Job:
 
 
 async def run_history(options: ComputeOptions, spec: ComputeSpec, order: Order) -> int:
-    """The exit code."""
+    """Run a history job, and return its exit code."""
     outcome = Outcome()
     try:
         async with AsyncExitStack() as stack:

@@ -56,7 +56,7 @@ class Listing:
             self._files = dict.fromkeys(files.tolist()) | await self._files_at(int(lsn)) | self._files
 
     def _ranked(self, writes: np.ndarray) -> np.ndarray:
-        """The LSNs of the commits, largest and then latest first."""
+        """Return the LSNs of the commits, largest and then latest first."""
         files, names = self._files, self._order.tables
         own = np.isin(
             writes["file"], [f for f, table in files.items() if table and not table.is_system and table.is_among(names)]

@@ -134,7 +134,10 @@ class PastNode(JobNode, ReadOnlyNode):
         await asyncio.to_thread(shutil.rmtree, self.options.pgdata, ignore_errors=True)  # the agent deletes what is left
 
     def _write_access(self, superuser: str) -> None:
-        """The socket's directory is private, and the library refuses a session that connects back to it."""
+        """Trust all local connections.
+
+        The socket's directory is private, and the library refuses a session that connects back to it.
+        """
         super()._write_access(superuser)
         self._write_file("pg_hba.conf", "local all all trust\n")
 
@@ -193,7 +196,7 @@ class Past:
 
 
 async def tables_of(session: Session) -> list[Table]:
-    """The session's search path must have only pg_catalog."""
+    """List the database's tables. The session's search path must have only pg_catalog."""
     return msgspec.convert(await column(session, _TABLES), list[Table])
 
 

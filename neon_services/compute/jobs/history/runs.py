@@ -44,7 +44,10 @@ def _exclude(run: Run, own: Slots, others: Slots) -> None:
 
 
 async def runs_of(commits: AsyncIterator[np.ndarray], chosen: Collection[tuple[int, int]], columns_file: int) -> list[Run]:
-    """``columns_file`` is that of pg_attribute. DDL makes a run compare whole tables, so that run admits no others."""
+    """Group the chosen commits into runs.
+
+    ``columns_file`` is the file of pg_attribute. DDL makes a run compare whole tables, so that run admits no others.
+    """
     runs, own, others = list[Run](), Slots(), Slots()
     is_open = has_ddl = has_others = False
     async for batch in commits:

@@ -46,7 +46,7 @@ class WalReader:
         self._spec, self._first_lsn, self.major, self._progress = spec, first_lsn, major, progress
 
     async def read(self, start: int, end: int) -> AsyncGenerator[WalBatch, None]:
-        """The records from that at ``start``, or the first on that page, which end by ``end``. Raises NoWal."""
+        """Yield the records that end by ``end``, beginning at ``start`` or with the first record on that page. Raises NoWal."""
         decoder, reason = WalDecoder(start, self.major), ""
         for address in self._spec.safekeepers if start < end else ():
             try:
@@ -110,7 +110,10 @@ class WalReader:
 
 
 def proofs_in(batch: WalBatch) -> list[tuple[int, int, int]]:
-    """The LSN, the next xid and the oldest open one. A shutdown omits prepared transactions, which then count as partial."""
+    """Return the LSN, the next xid and the oldest open xid of each record that names them.
+
+    A shutdown omits prepared transactions, which then count as partial.
+    """
     records, found = batch.records, []
     is_shutdown = are_shutdown_checkpoints(records)
     for row in (is_shutdown | ((records["rmid"] == STANDBY) & (records["info"] & 0xF0 == _RUNNING_XACTS))).nonzero()[0]:

@@ -20,7 +20,7 @@ GRANTS_MAX = 500  #: of a project
 
 
 class GrantBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of PUT."""
+    """The role to grant, and the user or group that gets it."""
 
     role: Annotated[ProjectRole | None, about("Null takes the role away.")]
     user_id: Annotated[str, about("From the members of the organization.")] = ""
@@ -39,8 +39,6 @@ class Grants(TypedDict):
 
 
 class GrantHandlers:
-    """The routes."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 

@@ -141,8 +141,6 @@ async def keep_saving_key_uses(services: Services) -> None:
 
 
 class KeyHandlers:
-    """The routes."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 
@@ -202,7 +200,10 @@ class KeyHandlers:
 
 
 def _refuse_misnamed_limits(body: dict[str, object]) -> None:
-    """Other routes ignore an unknown field. Here that would make a wider key than the client believes it has."""
+    """Raise Refused for a misspelled field.
+
+    Other routes ignore an unknown field, but here that would make a wider key than the client believes it has.
+    """
     for name in body.keys() - set(KeyBody.__struct_fields__):
         if meant := next((known for known in KeyBody.__struct_fields__[1:] if known[:3] == name[:3].lower()), None):
             raise Refused(422, f"the body has the unknown field {name!r}: did you mean {meant!r}?")
@@ -256,7 +257,10 @@ class _Scope(TypedDict, total=False):
 
 
 def _scope(key: ApiKey) -> _Scope:
-    """Neon's CLI takes a null for another scope than it asked for, and revokes the key."""
+    """Return the key's project field, or no field.
+
+    Neon's CLI takes a null for another scope than it asked for, and revokes the key.
+    """
     return {"project_id": key.project} if key.project else {}
 
 

@@ -54,8 +54,6 @@ def login_name(caller: Caller) -> str:
 
 
 class LoginHandlers:
-    """The route."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 

@@ -42,7 +42,7 @@ class _Metadata(msgspec.Struct):
 
 
 def challenge_of(verifier: str) -> str:
-    """PKCE's method S256."""
+    """Return the PKCE challenge of a verifier, by the method S256."""
     return base64.urlsafe_b64encode(hashlib.sha256(verifier.encode(errors="replace")).digest()).decode().rstrip("=")
 
 
@@ -68,7 +68,7 @@ class Provider:
         )
 
     async def identify(self, code: str, redirect_uri: str, nonce: str, verifier: str) -> Identity:
-        """Exchange the provider's code."""
+        """Exchange the provider's authorization code for the person's identity."""
         metadata, settings = await self._metadata(), self.settings
         form = {"grant_type": "authorization_code", "code": code, "redirect_uri": redirect_uri, "code_verifier": verifier}
         headers = {}

@@ -70,7 +70,7 @@ class Members(TypedDict):
 
 
 class MemberBody(msgspec.Struct):
-    """The body of PATCH."""
+    """The new role of a member of the organization."""
 
     role: Literal["admin", "member"]
 
@@ -82,7 +82,7 @@ def check_organization(request: web.Request) -> None:
 
 
 def email_of(user_id: str, user: User) -> str:
-    """Typed clients refuse a user without one."""
+    """Return the user's email address or a placeholder, because typed clients refuse a user without one."""
     return user.email or f"{user_id}@example.org"
 
 
@@ -94,8 +94,6 @@ def find_user(state: State, user_id: str) -> User:
 
 
 class OrganizationHandlers:
-    """The routes."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 

@@ -228,7 +228,10 @@ def _purpose(kind: type) -> str:
 
 
 def _is_on_this_computer(uri: str) -> bool:
-    """A browser and yarl must agree on the host, so only the plainest form passes."""
+    """Return whether a redirect URI is on loopback.
+
+    A browser and yarl must agree on the host, so only the plainest form passes.
+    """
     found = re.fullmatch(r"http://(?:127\.0\.0\.1|localhost):([0-9]{1,5})/[\w/.-]*", uri, re.ASCII)
     return found is not None and int(found[1]) < 65536
 

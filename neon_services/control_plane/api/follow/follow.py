@@ -75,7 +75,7 @@ class NewLogin(Login, frozen=True):
 
 
 class FollowBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of POST."""
+    """The request to create a project that follows an outside Postgres."""
 
     name: Annotated[str, about("Of the new project.")]
     source: NewLogin
@@ -87,7 +87,7 @@ class FollowBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class SourceChange(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of PATCH."""
+    """The request to change a following project's connection to its source, or what the operator accepts."""
 
     source: Annotated[dict[str, Any], about("The fields that change, such as host. Without any, it tries again.")] = {}
     accept: Annotated[Consent | None, about("Adds to what was accepted before.")] = None
@@ -347,7 +347,10 @@ class FollowWork:
         return await self._switch(project_id, project, follow, warnings, is_forced=bool(reason))
 
     async def _check(self, project_id: str, project: Project, wish: CutoverBody) -> list[str]:
-        """Whatever would stop the cutover, or make the first start slow or fail, must show before the source is stopped."""
+        """Check the cutover, and return its warnings.
+
+        Whatever would stop it, or make the first start slow or fail, must show before the source is stopped.
+        """
         services, follow, warnings, refusal = self._services, _follow_of(project), [], ""
         await services.catalog(project_id, follow.branch)  # the pageserver keeps up
         try:
@@ -458,8 +461,6 @@ class FollowWork:
 
 
 class FollowHandlers:
-    """The routes."""
-
     def __init__(self, services: Services) -> None:
         self._work = FollowWork(services)
 

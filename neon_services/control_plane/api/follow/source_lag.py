@@ -42,7 +42,7 @@ async def catch_up(services: Services, project_id: str, branch_id: str, *, waits
 
 
 def verified_lsn(services: Services, project_id: str, timeline: str) -> int:
-    """The last state of its source that a logical follower's timeline had; 0 if that has no such limit."""
+    """Return the LSN at which a logical follower's timeline last had a state of its source, or 0 if it has no such limit."""
     project, report = services.log.state.project(project_id), services.followers.heard(project_id).report
     follow, recorded = project.follow, parse_lsn(project.timelines[timeline].verified_lsn or "0/0")
     is_followed = follow is not None and follow.timeline == timeline and not follow.ended_at
@@ -50,7 +50,10 @@ def verified_lsn(services: Services, project_id: str, timeline: str) -> int:
 
 
 async def verified(services: Services, project_id: str, point: Point, *, is_exact: bool) -> Point:
-    """The last point up to this one at which a logical follower's rows fitted its schema. Raises Refused, NodeError."""
+    """Return the last point up to this one at which a logical follower's rows fitted its schema.
+
+    Raises Refused, NodeError.
+    """
     state, limit = services.log.state, verified_lsn(services, project_id, point.timeline)
     project = state.project(project_id)
     follow = project.follow
@@ -65,7 +68,7 @@ async def verified(services: Services, project_id: str, point: Point, *, is_exac
 
 
 async def whole_state(services: Services, project_id: str, asked: Point, *, is_exact: bool) -> Point:
-    """The last state of a logical follower's source up to a point of the past. Raises Refused, NodeError.
+    """Return the last state of a logical follower's source up to a point of the past. Raises Refused, NodeError.
 
     If that state is older than the point, the result has its time and a warning.
     """

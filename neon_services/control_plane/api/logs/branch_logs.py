@@ -88,8 +88,6 @@ class LogFieldValues(TypedDict):
 
 
 class BranchLogHandlers:
-    """The routes."""
-
     def __init__(self, services: Services) -> None:
         self._services = services
 
@@ -157,7 +155,7 @@ class BranchLogHandlers:
         return found
 
     async def _read(self, host: str, agent_url: str, endpoint_id: str, start: float) -> list[LogRecord]:
-        """Back to ``start`` at least. Passwords are redacted before any filter sees them."""
+        """Read an endpoint's log back to ``start`` at least. Passwords are redacted before any filter sees them."""
         lines, cursor = list[str](), ""
         for _ in range(_PAGES_MAX):
             url = f"{agent_url}/v1/endpoint/{endpoint_id}/logs?limit={LOG_LINES_MAX}&cursor={cursor}"

@@ -45,13 +45,16 @@ def _parse(line: str) -> tuple[datetime, str, str, str] | None:
 
 
 def begins_before(lines: Iterable[str], moment: float) -> bool:
-    """Whether the first line that has a time is older than ``moment``."""
+    """Return whether the first line that has a time is older than ``moment``."""
     first = next(filter(None, map(_parse, lines)), None)
     return first is not None and first[0].timestamp() < moment
 
 
 def records_of(endpoint_id: str, lines: Iterable[str]) -> list[LogRecord]:
-    """A line without a time in UTC gets that of the record before it, and is left out if there is none."""
+    """Parse log lines into records.
+
+    A line without a time in UTC gets that of the record before it, and is left out if there is none.
+    """
     entries: list[tuple[datetime, str, str, list[str]]] = []
     for line in lines:
         parsed = _parse(line)

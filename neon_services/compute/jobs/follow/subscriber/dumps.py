@@ -75,7 +75,7 @@ def _name(entry: Entry) -> Name:
 
 
 def _is_object(entry: Entry) -> bool:
-    """An archive also has settings for its restore, and the database itself."""
+    """Return whether an entry is a schema object. An archive also has settings for its restore, and the database itself."""
     is_of_database = entry.kind in ("ACL", "COMMENT") and entry.name.startswith("DATABASE ")
     return entry.kind not in _NO_OBJECTS and not is_of_database
 

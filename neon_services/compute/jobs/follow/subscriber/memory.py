@@ -52,7 +52,7 @@ class Memory(HeldBack, msgspec.Struct):
     attempt: int = 0
 
     def note_comparison(self, verdicts: Mapping[str, bool | None], versions: Mapping[str, str]) -> None:
-        """``versions`` are those of all tables when it began."""
+        """Record the verdicts of a comparison. ``versions`` are those of all tables when it began."""
         self.equal = {
             name: version for name, version in versions.items() if verdicts.get(name, self.equal.get(name) == version)
         }

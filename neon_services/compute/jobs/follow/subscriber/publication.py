@@ -161,7 +161,7 @@ _SLOTS = "FROM pg_replication_slots WHERE slot_name ~ %s"
 
 
 async def check_publisher(session: Session, exclusions: Exclusions) -> list[str]:
-    """The warnings. Raises NeonError for whatever would fail later, here or at the source."""
+    """Check the source and return the warnings. Raises NeonError for whatever would fail later, here or at the source."""
     if await column(session, "SELECT 1 WHERE current_setting('wal_level') <> 'logical'"):
         raise NeonError("logical replication needs wal_level = logical at the source: set it there, and restart it")
     if await column(session, "SELECT 1 WHERE NOT has_database_privilege(current_database(), 'CREATE')"):
@@ -199,7 +199,7 @@ async def is_narrowed(session: Session, publication: str) -> bool:
 
 
 async def may_hide_ddl(session: Session) -> bool:
-    """Whether a transaction whose rows have arrived may have DDL that this session does not see yet."""
+    """Return whether a transaction whose rows have arrived may have DDL that this session does not see yet."""
     for _ in range(10):
         if not await column(session, _MAY_HIDE_DDL):
             return False
@@ -208,7 +208,10 @@ async def may_hide_ddl(session: Session) -> bool:
 
 
 async def end_blocking_copies(session: Session) -> None:
-    """A migration that waits for the copy of a table makes all queries of that table wait. Postgres repeats the copy."""
+    """End the table copies that block a migration, which makes all queries of that table wait.
+
+    Postgres repeats the copy.
+    """
     await column(session, _BLOCKERS, APPLICATION_NAME)
 
 
@@ -239,13 +242,13 @@ async def left_out(session: Session, exclusions: Exclusions, publication: str = 
 
 
 async def unpublish_endangered(session: Session, publication: str) -> None:
-    """The tables whose updates fail at the source while they are published."""
+    """Remove from the publication the tables whose updates fail at the source while they are published."""
     found = [await column(session, f"{query} AND {_PUBLISHED}", publication) for query in list(_REFUSALS.values())[:2]]
     await alter(session, publication, "DROP", sorted(set().union(*found)))
 
 
 async def position(session: Session, slot: str, *, flushes: bool) -> tuple[int, int] | None:
-    """An LSN that the stream will reach, and the bytes that the slot holds; None without the slot.
+    """Return an LSN that the stream will reach and the bytes that the slot retains, or None without the slot.
 
     With ``flushes`` it is behind every commit so far. One with synchronous_commit = off is not sent until it is flushed.
     """
@@ -271,7 +274,7 @@ async def alter(session: Session, publication: str, action: Literal["ADD", "DROP
 
 
 async def read_sequences(session: Session) -> dict[str, tuple[int, bool]]:
-    """The arguments of setval(), by sequence."""
+    """Return the arguments of setval(), by sequence."""
     names, found = await column(session, _SEQUENCES), dict[str, tuple[int, bool]]()
     for first in range(0, len(names), _SEQUENCES_AT_ONCE):
         numbered = enumerate(names[first : first + _SEQUENCES_AT_ONCE], first)

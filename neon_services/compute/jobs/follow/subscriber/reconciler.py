@@ -56,7 +56,7 @@ _NEXT_XID = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
 
 @dataclass(frozen=True, slots=True)
 class _Schema:
-    """The source's."""
+    """The source's schema."""
 
     dump: Dump
     tables: dict[str, Table]
@@ -113,7 +113,7 @@ class Reconciler:
             yield session
 
     async def tolerated_differences(self, here: Session) -> list[str]:
-        """Warnings of what no dump of a schema shows."""
+        """Return warnings about the differences that no dump of a schema shows."""
         ours = {text: set(await column(here, query)) for text, query in _ONLY_HERE.items()}
         reserved = await roles.reserved_names(here, self._privileged_role)
         async with self.source() as source:
@@ -166,7 +166,9 @@ class Reconciler:
         return True
 
     async def reconcile(self, subscription: Subscription, *, waits: bool, is_fenced: bool = False) -> int:
-        """The bytes of WAL that are not verified. With ``waits`` those are all commits until now, and are durable here.
+        """Run one round, and return the bytes of WAL that are not verified.
+
+        With ``waits`` the round covers all commits until now, which are then durable here.
 
         A source that ``is_fenced`` cannot write, and its cutover copies the unreplicated data. That needs no step, which would
         wait for the transactions of the source's other databases.
@@ -262,7 +264,7 @@ class Reconciler:
         return ""
 
     async def _own_schema(self, here: Session) -> str:
-        """A compute may add the table of its health check."""
+        """Return a digest of the branch's schema, without the table that a compute may add for its health check."""
         objects = (await self._ours.current(here)).objects
         return digest(sorted(item for item in objects.items() if not _HEALTH_CHECK.fullmatch(item[0].name)))
 
@@ -278,7 +280,7 @@ class Reconciler:
         return f"roles or the database's properties differ from the source's even after: {some(different)}" * bool(different)
 
     async def _copy_tables(self, subscription: Subscription) -> bool:
-        """Whether all are copied."""
+        """Advance the initial copy, and return whether all tables are copied."""
         copied = await subscription.tables()
         if copied == dict.fromkeys(self.tables, True):
             return True
@@ -298,7 +300,7 @@ class Reconciler:
             memory.published, memory.own_schema = schema.published, await self._own_schema(subscription.session)
 
     async def _is_stuck(self, subscription: Subscription, lsn: int) -> bool:
-        """Whether the apply worker fails. It has no process between two attempts."""
+        """Return whether the apply worker keeps failing. It has no process between two attempts."""
         if not (self.memory.published and await subscription.is_enabled()):
             return False
         await self._catch_up(subscription, lsn, SYNC_PATIENCE_S)

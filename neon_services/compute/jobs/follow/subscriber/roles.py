@@ -71,7 +71,7 @@ class Roles:
 
 
 async def reserved_names(here: Session, privileged_role: str) -> list[str]:
-    """The compute's roles and the project's owners, which the source must not change."""
+    """Return the compute's roles and the project's owners, which the source must not change."""
     query = "SELECT pg_get_userbyid(member) FROM pg_auth_members WHERE pg_get_userbyid(roleid) = %s"
     return [SUPERUSER, LOGICAL_ROLE, privileged_role, *await column(here, query, privileged_role)]
 
@@ -124,6 +124,6 @@ async def drop_roles(here: Session, theirs: Roles, known: dict[str, str], privil
 
 
 async def not_copied(source: Session) -> list[str]:
-    """A warning."""
+    """Return a warning about the rights that roles lose in the copy, if any."""
     found = await column(source, _NOT_COPIED, list(GRANTABLE_ROLES))
     return [f"roles lose these rights: {some(found, 20)}"] if found else []

@@ -136,7 +136,7 @@ async def read_scope(session: Session, exclusions: Exclusions) -> Scope:
 
 
 async def excluded_names(session: Session, exclusions: Exclusions) -> list[str]:
-    """A warning for each kind."""
+    """Return a warning for each kind of excluded object."""
     query = f"SELECT kind, array_agg(name ORDER BY name) FROM ({_NAMED}) named GROUP BY kind ORDER BY kind"
     return [
         f"{kind}s that are left out: {some(names, 20)}" for kind, names in await rows(session, query, *_patterns(exclusions))

@@ -37,7 +37,7 @@ class Steps:
 
     @property
     def is_slow(self) -> bool:
-        """Whether a step runs for which no new branch should wait."""
+        """Return whether a step runs for which no new branch should wait."""
         return self._began_at is not None and time.monotonic() > self._began_at + _QUICK_S
 
     async def take(self, source: Session, subscription: Subscription, *, is_urgent: bool) -> str:

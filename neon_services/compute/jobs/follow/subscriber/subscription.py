@@ -61,7 +61,7 @@ class Failure:
 
 @contextlib.contextmanager
 def on_branch() -> Iterator[None]:
-    """Inside a session at the source, which would take an error of ours for its own."""
+    """Convert the branch's errors to NeonError inside a session at the source, which would take them for its own."""
     try:
         yield
     except psycopg.Error as error:
@@ -81,7 +81,7 @@ class Subscription:
 
     @contextlib.asynccontextmanager
     async def changing(self, memory: Memory | None = None) -> AsyncIterator[None]:
-        """A transaction that also stores the memory. None can follow a cutover, after which the data are the user's."""
+        """Open a transaction that also stores the memory. It cannot begin after a cutover, when the data are the user's."""
         async with self.session.transaction():
             await self._row(f"SELECT 1 {OUR_SUBSCRIPTION} AND subslotname IS NOT NULL FOR SHARE")
             yield
@@ -141,7 +141,7 @@ class Subscription:
         raise NeonError(f"the subscription has not finished its transaction in {_STOP_S} s: a session here may hold a lock")
 
     async def take_failure(self) -> Failure | None:
-        """The last one since the previous call. Without the error's detail and context, which quote rows."""
+        """Return the last failure of a worker since the previous call, without its detail and context, which quote rows."""
         path = self.pgdata / _ERROR_FILE
         if not path.exists() or len(parts := path.read_text(errors="replace").split("\0")) < 3:
             return None

@@ -49,7 +49,9 @@ class _Relation:
 
     @property
     def query(self) -> str:
-        """A job must not run on both sides."""
+        """Return the query of the rows to copy. pg_cron's jobs are copied as inactive, because a job must not run on both
+        sides.
+        """
         columns = ("false" if (self.name, name) == ("cron.job", "active") else name for name in self.columns)
         return f"SELECT {', '.join(columns)} FROM ONLY {self.name} {self.condition}"
 
@@ -59,7 +61,7 @@ class Rewritten(NeonError):
 
 
 async def has_unreplicated_data(source: Session) -> bool:
-    """Whether a branch needs any. The session must have the scope."""
+    """Return whether a branch needs any data that are not replicated. The scope must be applied to the session."""
     return all(await column(source, _EXIST))
 
 

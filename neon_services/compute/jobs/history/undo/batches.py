@@ -31,13 +31,16 @@ class _Span:
 
 
 def _waiting(target: Target) -> str:
-    """A query of the skipped rows that may only have lacked a row of another batch, or that other rows may need."""
+    """Return a query of the skipped rows that may only have lacked a row of another batch, or that other rows may need."""
     return f"SELECT n FROM undo_skipped WHERE t = {target.number} AND ({target.may_pair_strangers} OR reason <> '{CHANGED}')"
 
 
 class Batches:
     def __init__(self, plan: Plan, apply: Callable[[Sources, str], Awaitable[None]]) -> None:
-        """``apply`` undoes some changes in one transaction, which begins with the statement that it is given."""
+        """Prepare the batches.
+
+        ``apply`` undoes some changes in one transaction, which begins with the statement that it is given.
+        """
         self._plan, self._apply, self._session = plan, apply, plan.present.admin
         self._targets = {one.number: one for one in plan.targets}
         self._parents = {number: self._parents_of(one) for number, one in self._targets.items()}
@@ -47,7 +50,7 @@ class Batches:
         return [number for number, one in self._targets.items() if any(map(one.at, ends))]
 
     def _ancestors(self, target: Target) -> set[int]:
-        """The targets that this one refers to by any chain of foreign keys."""
+        """Return the targets that this one refers to by any chain of foreign keys."""
         found, new = set[int](), {target.number}
         while new := {parent for child in new for parent in self._parents[child]} - found:
             found |= new
@@ -72,7 +75,7 @@ class Batches:
         return rest
 
     def _spans(self, targets: list[Target], *, with_inserted: bool) -> Iterator[_Span]:
-        """Parents return before their children, and leave after them."""
+        """Yield the batches' spans in an order that restores parent rows before their children, and deletes them afterwards."""
         parents = {one.number: list(self._parents[one.number]) for one in targets}
         while True:
             try:
@@ -108,7 +111,7 @@ class Batches:
             size = min(2 * size, max(_FEW_ROWS, int(size * _BATCH_S / (moved_at - began))))
 
     async def _sources(self, batch: _Span) -> Sources:
-        """A batch also has the skipped rows that its own may need: their parents, or the originals of their copies.
+        """Return a batch's changes, with the skipped rows that they may need: their parents, or the originals of their copies.
 
         Those rows are decided again, so the batch needs their skipped parents too.
         """

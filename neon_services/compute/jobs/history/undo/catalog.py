@@ -119,12 +119,12 @@ class Attribute(msgspec.Struct, frozen=True):
 
     @property
     def rounding(self) -> str:
-        """A type that rounds as the column does, and has no constraints."""
+        """Return a type that rounds as the column does, and has no constraints."""
         return self.type if self.modifier >= 0 else self.base
 
     @property
     def carrier(self) -> str:
-        """The type of its images."""
+        """Return the type in which the column's images travel."""
         return _CARRIERS.get(self.base, self.base) if self.has_binary_form else "text"
 
 
@@ -214,7 +214,10 @@ async def uniques_of(past: Past, table: Table) -> list[Unique]:
 
 
 async def rules_of(past: Past, table: Table, role: str) -> Rules:
-    """Foreign keys to tables that the role cannot read whole are left to Postgres, which checks them when the undo runs."""
+    """Read a table's constraints.
+
+    Foreign keys to tables that the role cannot read whole are left to Postgres, which checks them when the undo runs.
+    """
     keys = await _read(past, ForeignKey, _FOREIGN_KEYS, table, role)
     return Rules(
         await uniques_of(past, table),

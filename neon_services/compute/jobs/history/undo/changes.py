@@ -10,7 +10,7 @@ def image_columns(target: Target) -> str:
 
 
 def changes_of(target: Target, *, is_stored: bool = False) -> str:
-    """``m`` has the key also for a deleted row.
+    """Return the query of a table's changes. ``m`` has the key even for a deleted row.
 
     Deleted rows come first and inserted ones last, each by key: ``record.py`` relies on that.
 
@@ -106,7 +106,10 @@ def _composed(target: Target, *, is_stored: bool) -> str:
 
 
 def _without_key(target: Target) -> str:
-    """The difference of two multisets. An update is a deleted and an inserted row, and ``o`` and ``m`` are the same."""
+    """Return the query of a keyless table's changes, as the difference of two multisets.
+
+    An update is a deleted and an inserted row, and ``o`` and ``m`` are the same.
+    """
     numbers = [one.number for one in target.fields.values()]
     values = ", whole AS o, whole AS m" if target.is_packed else "".join(f", c{n} AS o{n}, c{n} AS m{n}" for n in numbers)
     return (
@@ -120,7 +123,7 @@ def _without_key(target: Target) -> str:
 
 
 def counting(target: Target) -> str:
-    """A query of the inserted, updated and deleted rows, and of the updates of each field."""
+    """Return a query of the inserted, updated and deleted rows, and of the updates of each field."""
     kinds = [
         "NOT had",
         "had AND has",

@@ -27,7 +27,7 @@ _NOBODY = "NULL::int, NULL::bigint"
 
 
 def families_with_moves(targets: list[Target]) -> dict[str, list[Target]]:
-    """Tables, with their partitions, in which nothing tells which old and new row belong together."""
+    """Return the tables, with their partitions, in which nothing tells which old and new row belong together."""
     families, found = defaultdict(list), {}
     for target in targets:
         families[(target.table.label, *target.table.ancestors)[-1]].append(target)
@@ -43,7 +43,7 @@ class Decision:
     """``sources`` has, by a target's number, the changes to decide. A target without an entry is left out."""
 
     def __init__(self, targets: list[Target], sources: Mapping[int, str], lost_from: str, order: Order) -> None:
-        """``lost_from``: a table whose deleted rows the undo does not bring back."""
+        """Prepare the decision. ``lost_from`` is a table whose deleted rows the undo does not bring back."""
         self.targets, self.sources = [one for one in targets if one.number in sources], sources
         self.records = {one.number: Record(one, order) for one in self.targets}
         self.is_referred: set[int] = set()  #: targets in which rows lose a value that a foreign key refers to
@@ -64,7 +64,7 @@ class Decision:
         self._needs += (*self._of_moves(), *self._of_copies(lost_from))
 
     def tables(self) -> str:
-        """Common table expressions. The last is ``decided (t, n, tid, action, reason, clashes)``."""
+        """Return the common table expressions. The last is ``decided (t, n, tid, action, reason, clashes)``."""
         found = [f"found_{one.number} AS MATERIALIZED (\n  {self._found(one)})" for one in self.targets]
         rows = " UNION ALL ".join(
             f"SELECT {one.number} AS t, n, tid, had, has, state, clashes FROM found_{one.number}" for one in self.targets
@@ -157,14 +157,14 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
 
     @staticmethod
     def _wanted(target: Target, one: Attribute) -> str:
-        """A generated column is computed later, from the others."""
+        """Return the SQL for a column's value after the undo. A generated column is computed later, from the others."""
         if one not in target.fields.values():
             return f"CASE WHEN u.has THEN t.p{one.number} ELSE ({one.constant or 'NULL'})::{one.base} END"
         old = f"{target.value('u.o', one)}::{one.base}"
         return f"CASE WHEN {target.restores(one)} OR NOT u.has THEN {old} ELSE t.p{one.number} END"
 
     def _named(self, target: Target, used: list[Attribute], start: str) -> str:
-        """A row in which the table's own expressions can be evaluated. ``start`` is ``u.w`` or ``t.p``."""
+        """Return the SQL of a row in which the table's own expressions can be evaluated. ``start`` is ``u.w`` or ``t.p``."""
         self._wanted_used[target.number].update(used)
         table, system = quoted(target.table.name), f"{literal(target.table.label)}::regclass::oid AS tableoid"
         values = (f"{start}{one.number}{one.collation} AS {quoted(one.name)}" for one in used)
@@ -175,7 +175,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         return f"(SELECT tableoid, {', '.join(computed)} FROM {row}) {table}"
 
     def _writing(self, target: Target, used: list[Attribute], parts: list[str], condition: str = "true") -> str:
-        """The changes that give a row new values in these columns, with the ``parts`` as k.k0, k.k1. It may be empty."""
+        """Return the SQL of the changes that give a row new values in these columns, or "". The ``parts`` are k.k0, k.k1."""
         touches = target.touches(used)
         if not touches and not target.counts.deleted:
             return ""
@@ -187,7 +187,7 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
 
     @staticmethod
     def _leaving(target: Target, used: list[Attribute], *, all_leave: bool = False) -> str:
-        """The due changes that take a row's present values of these columns away. Empty if there are none."""
+        """Return the SQL of the due changes that take away a row's present values of these columns, or "" if there are none."""
         if not (touches := "true" if all_leave else target.touches(used)) and not target.counts.inserted:
             return ""
         return f"FROM found_{target.number} u WHERE {_DUE} AND u.has AND (NOT u.had OR {touches or 'false'})"
@@ -220,7 +220,10 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
                 yield from self._of_unique(target, unique)
 
     def _of_unique(self, target: Target, unique: Unique) -> Iterator[str]:
-        """Postgres checks row by row, so the row that has an old value now must give it up in an earlier step."""
+        """Yield the SQL that finds conflicts with a unique index.
+
+        Postgres checks row by row, so the row that has an old value now must give it up in an earlier step.
+        """
         used, number = target.using(unique.numbers or None), target.number
         if not (rows := self._writing(target, used, unique.parts, unique.condition)):
             return
@@ -255,7 +258,10 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
         return target.using([one.number for one in target.at(end)])
 
     def _leaving_at(self, end: End, *, with_handed_over: bool = False) -> str:
-        """A key is handed over if it stays in the table, but may then belong to another row."""
+        """Return the SQL of the keys that leave one end of a foreign key.
+
+        A key is handed over if it stays in the table, but may then belong to another row.
+        """
         found = []
         for target in (one for one in self.targets if one.at(end)):
             changes_hands = (
@@ -346,7 +352,10 @@ decided AS (SELECT t, n, tid, CASE WHEN state = '' THEN 'none' WHEN reason IS NO
                 yield f"SELECT {number}, n, {group}, 0, {why}, false FROM found_{number}"
 
     def _of_copies(self, lost_from: str) -> Iterator[str]:
-        """An inserted row may be the only copy of a deleted one, as in an archive, which may have a key of its own."""
+        """Yield the SQL that protects inserted copies of deleted rows.
+
+        An inserted row may be the only copy of a deleted one, as in an archive, which may have a key of its own.
+        """
         groups: dict[tuple[str, ...], int] = {}
         origins = [one for one in self.targets if one.counts.deleted]
 

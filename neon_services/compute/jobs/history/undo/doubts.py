@@ -22,7 +22,7 @@ ORDER BY 1
 
 
 async def of_bare_table(table: Table, before: Past) -> list[str]:
-    """The doubts about a dropped table, which the undo creates with only its columns."""
+    """Return the doubts about a dropped table, which the undo creates with only its columns."""
     found = [f"{table.label} returns outside {parent}" for parent in (*table.ancestors, *table.parents)[:1]]
     if parts := await column(before.admin, _DEFINITION, str(table.oid)):
         advice = "create it first, from the schema of that time"
@@ -31,7 +31,10 @@ async def of_bare_table(table: Table, before: Past) -> list[str]:
 
 
 async def filled_columns(target: Target, present: Past) -> list[Attribute]:
-    """The newer columns that a migration may have filled from the others. An empty table cannot show that it has not."""
+    """Return the newer columns that a migration may have filled from the others.
+
+    An empty table cannot show that it has not.
+    """
     found = []
     for one in target.newer:
         if one.has_default and not one.constant:  # the rows that return get a computed value too
@@ -45,7 +48,7 @@ async def filled_columns(target: Target, present: Past) -> list[Attribute]:
 
 
 def of_changes(target: Target, *, is_live: bool) -> Iterator[str]:
-    """The doubts about a table whose changes have been counted."""
+    """Yield the doubts about a table whose changes have been counted."""
     label, counts = target.table.label, target.counts
     written = list(target.fields.values()) if counts.deleted else target.updated
     if counts.total:

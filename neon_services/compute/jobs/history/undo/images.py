@@ -34,7 +34,7 @@ class Images:
         return f"SELECT {', '.join(columns)} FROM ONLY {self.side.table.label} t WHERE t.ctid = ANY ({_tids(self.versions)})"
 
     def value(self, name: str, one: Attribute) -> str:
-        """The SQL of a field's image."""
+        """Return the SQL of a field's image."""
         may_be_widened = one.base in ("integer", "bigint", "text", "character varying")
         return self.side.columns[name] + f"::{one.carrier}" * (
             may_be_widened or one.carrier != one.base or not one.has_binary_form
@@ -58,7 +58,10 @@ async def _keys(side: Side, key: list[str], versions: np.ndarray) -> np.ndarray:
 
 
 async def _follow_keys(difference: Difference, versions: np.ndarray, size_after: int) -> None:
-    """The WAL cannot tell an update of the key from one of another unique column, or of a row that was locked before."""
+    """Count the rows whose key has changed, by reading them.
+
+    The WAL cannot tell an update of the key from one of another unique column, or of a row that was locked before.
+    """
     sides, left = (difference.before, difference.after), versions.compress(versions["block"] < size_after)
     old, new = await asyncio.gather(*(_keys(side, difference.result.key, left) for side in sides))
     difference.has_new_keys |= bool(((new != 0) & (new != old)).any())

@@ -36,7 +36,10 @@ WITH moved AS (DELETE FROM undo_plan WHERE action = 'skip' RETURNING *) INSERT I
 
 
 async def connect(directory: Path, order: Order, stack: AsyncExitStack) -> Past:
-    """The present, in an open transaction, which keeps the endpoint from being suspended. Raises Objection."""
+    """Connect to the live primary in an open transaction, which keeps the endpoint from being suspended.
+
+    Raises Objection.
+    """
     assert order.live is not None
     where = {"host": str(directory), "port": str(LIVE_PORT), "dbname": order.database, "user": order.role}
     try:

@@ -24,7 +24,7 @@ _TEXT, _VARCHAR = 25, 1043
 
 
 async def successor_of(then: Table, after: Past, present: Past, names: list[str]) -> Table | None:
-    """The table that has replaced this one under its name, as an online migration leaves it. Raises Objection.
+    """Return the table that has replaced this one under its name, as an online migration leaves it. Raises Objection.
 
     ``names`` are those that the user has given. The new name of the replaced table chooses that one.
     """
@@ -45,7 +45,7 @@ async def successor_of(then: Table, after: Past, present: Past, names: list[str]
 
 
 def is_widened(then: Column, now: Column) -> bool:
-    """Whether the present type has every value of the former one, and with the same text."""
+    """Return whether the present type has every value of the former one, and with the same text."""
     if then.type in _INTEGERS and now.type in _INTEGERS:
         return _INTEGERS.index(then.type) <= _INTEGERS.index(now.type)
     is_longer = now.modifier < 0 or 0 <= then.modifier <= now.modifier
@@ -53,7 +53,7 @@ def is_widened(then: Column, now: Column) -> bool:
 
 
 async def maybe_converted(difference: Difference, target: Target, present: Past) -> list[Attribute]:
-    """The fields that ALTER COLUMN ... USING may have converted: it rewrites the table and the column's definition.
+    """Return the fields that ALTER COLUMN ... USING may have converted: it rewrites the table and the column's definition.
 
     Other DDL does that too, so a column is trusted if most of a sample of the rows still have their values in it.
     """
@@ -75,7 +75,9 @@ async def maybe_converted(difference: Difference, target: Target, present: Past)
 
 
 async def _sample(side: Side, names: list[str], limit: int) -> set[tuple[str | None, ...]]:
-    """Digests of these columns, without the rows whose first one is null or zero, which most conversions leave as they are."""
+    """Return digests of these columns, without the rows whose first one is null or zero, which most conversions leave as they
+    are.
+    """
     assert side.table is not None
     columns = [side.columns[name] for name in names]
     rows = f"SELECT {columns[0]}::text AS first, md5(ROW({', '.join(columns)})::text) FROM ONLY {side.table.label} t"

@@ -57,7 +57,7 @@ async def count_changes(plan: Plan, ask: Ask) -> None:
 
 
 def summary(plan: str, limit: int) -> str:
-    """A query for ``Outcome.add``, of a table like ``undo_plan``."""
+    """Return a query for ``Outcome.add``, of a table like ``undo_plan``."""
     return _SUMMARY.format(plan=plan, limit=limit)
 
 
@@ -114,7 +114,10 @@ class Outcome:
             yield f"what the triggers of {target.table.label} wrote to other tables is undone, also for its skipped rows"
 
     def _advice(self, target: Target) -> list[str]:
-        """A column that a trigger sets at every update, such as a time, conflicts in every row that was written since."""
+        """Return advice about columns that often conflict.
+
+        A column that a trigger sets at every update, such as a time, conflicts in every row that was written since.
+        """
         clashes = self._clashes[target.number]
         most = max(clashes.values(), default=0)
         has_trigger = any(one.on_update for one in target.rules.switches)

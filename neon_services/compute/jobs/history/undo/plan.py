@@ -28,7 +28,7 @@ class LeftOut(Exception):
 
 
 def _refuse_ddl(difference: Difference, *, has_ddl: bool) -> Table:
-    """The table before the mistake. Raises LeftOut."""
+    """Return the table as it was before the mistake. Raises LeftOut if DDL prevents its undo."""
     old, new = difference.before.table, difference.after.table
     if old is None:
         raise LeftOut(_CREATED)
@@ -49,7 +49,7 @@ def _refuse_ddl(difference: Difference, *, has_ddl: bool) -> Table:
 
 
 def _fields(then: Table, same: Table | None, now: Table, attributes: list[Attribute]) -> Fields:
-    """Columns are followed by their numbers within one table, and by their names into another."""
+    """Map former columns to present ones: by their numbers within one table, and by their names into another."""
     renamed = {one.number: one.name for one in same.columns} if same else {}
     by_name = {one.name: one for one in attributes}
     if same is not None and same.oid == now.oid:
@@ -141,7 +141,7 @@ class Plan:
         return target, fields
 
     async def _bare(self, past: Past, table: Table) -> tuple[list[Attribute], list[str]]:
-        """The columns with which a dropped table returns, and the doubts. Their types may have been dropped with it."""
+        """Return the columns with which a dropped table returns, and the doubts. Their types may have been dropped with it."""
         found, reasons, admin = [], await doubts.of_bare_table(table, past), self.present.admin
         for one, own in zip(await attributes_of(past, table), table.columns, strict=True):
             alone = replace(table, columns=(own,))
@@ -174,7 +174,7 @@ class Plan:
             raise LeftOut("it has no key, so it can be undone only by whole rows")
 
     async def _enter(self, target: Target) -> Target:
-        """The target that earlier transactions have made for this table, or this one. Raises LeftOut, Objection."""
+        """Return the target that earlier transactions have made for this table, or this one. Raises LeftOut, Objection."""
         label = target.table.label
         if earlier := next((one for one in self.targets if one.table.label == label), None):
             if (list(earlier.fields.values()), earlier.key) != (list(target.fields.values()), target.key):
@@ -201,7 +201,10 @@ class Plan:
             self.gaps.append(self.notes[-1])
 
     def take_whole_rows(self, target: Target, lost_keys: int) -> None:
-        """A row may have got the key of another one, so a column that stayed would stay in the wrong row."""
+        """Restore whole rows of this table.
+
+        A row may have got the key of another one, so a column that stayed would stay in the wrong row.
+        """
         target.lost_keys += lost_keys
         target.restored = [one for one in target.fields.values() if not one.generated]
         if self.order.columns:

@@ -57,14 +57,14 @@ class Record:
 
     @property
     def done(self) -> str:
-        """A multirange of the changes that earlier runs have applied, or null."""
+        """Return the SQL for the multirange of the changes that earlier runs have applied, which is null if there are none."""
         deleted = f"int8multirange(int8range(1, least(count, {self._target.counts.deleted}) + 1))"
         own = f"CASE WHEN options = '{self._options}' THEN done ELSE done OPERATOR(pg_catalog.*) {deleted} END"
         return f"(SELECT pg_catalog.range_agg({own}) FROM {self._records} WHERE {self._is_same})"
 
     @property
     def objection(self) -> str:
-        """A query of the reason for refusing, if an earlier undo has taken back some of these rows in another way."""
+        """Return a query of the reason for refusing, if an earlier undo has taken back some of these rows in another way."""
         label, has_deleted = self._target.table.label, self._target.counts.deleted > 0
         text = literal(f"an earlier undo of {label} has taken back some of these transactions: name only the others, or repeat")
         advice = " that undo as it was. To apply them a second time, first run SELECT lo_unlink("
@@ -81,7 +81,10 @@ class Record:
 
     @property
     def check(self) -> str:
-        """PL/pgSQL. It waits for another session that is applying an undo of this table."""
+        """Return the PL/pgSQL that refuses a clash with an earlier undo.
+
+        It waits for another session that is applying an undo of this table.
+        """
         return (
             f"PERFORM pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtextextended({literal(self._prefix)}, 0));\n"
             f"DECLARE why text := ({self.objection});\n"
@@ -90,7 +93,7 @@ class Record:
 
     @property
     def writing(self) -> str:
-        """PL/pgSQL that adds the changes of ``undo_plan`` that were not skipped."""
+        """Return the PL/pgSQL that records the changes of ``undo_plan`` that were not skipped."""
         return _WRITING.format(
             records=self._records,
             is_same=self._is_same,

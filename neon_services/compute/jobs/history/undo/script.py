@@ -77,7 +77,7 @@ class Script:
                     )
 
     async def _ask(self, query: str, tables: str = "") -> Rows:
-        """A read-only compute has no temporary tables, so the images are parameters."""
+        """Run a query with the images as parameters, because a read-only compute has no temporary tables."""
         parts = []
         for at, target in enumerate(self._plan.targets, 1):
             # A string would become a JSON string, instead of being read as JSON.

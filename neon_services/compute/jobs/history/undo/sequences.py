@@ -36,12 +36,12 @@ def _reached(label: str) -> str:
 
 
 def may_advance(label: str) -> str:
-    """A condition on the session's role."""
+    """Return the SQL condition that the session's role may advance the sequence."""
     return " AND ".join(f"has_sequence_privilege({literal(label)}, '{right}')" for right in ("UPDATE", "SELECT"))
 
 
 def is_behind(label: str, last: str) -> str:
-    """The end of a query, which has a row if the sequence has yet to give the number ``last``."""
+    """Return the end of a query, which has a row if the sequence has yet to give the number ``last``."""
     return f"FROM {_reached(label)} WHERE {last} BETWEEN seqmin AND seqmax AND ({last} - reached) * seqincrement > 0"
 
 
@@ -50,7 +50,10 @@ class Sequences:
         self.restarted: dict[str, int] = {}  #: by their present names, how far each had come
 
     async def add(self, before: Past, after: Past, present: Past, names: Sequence[str]) -> None:
-        """A restart gives a sequence a new file. With ``names``, only the sequences of those tables count."""
+        """Note the sequences that were restarted, which gives them a new file.
+
+        With ``names``, only the sequences of those tables count.
+        """
         files = {oid: file for oid, file, _, _ in await column(after.admin, _SEQUENCES)}
         tables = {label for one in before.tables if one.is_among(names) for label in (one.label, *one.ancestors, *one.parents)}
         for oid, file, label, owner in await column(before.admin, _SEQUENCES):

@@ -120,7 +120,7 @@ END"""
 
 
 def storing(target: Target, option: str) -> Iterator[str]:
-    """Statements that store the changes of a table whose images are there."""
+    """Yield the statements that store the changes of a table whose images are loaded."""
     yield f"ANALYZE {target.images} ({', '.join(['run', 'side', *(f'c{one.number}' for one in target.key_fields)])});"
     yield f"CREATE TEMP TABLE {target.changes} {option} AS {changes_of(target, is_stored=True)};"
     yield f"CREATE UNIQUE INDEX ON {target.changes} (n); ANALYZE {target.changes} (n, had, has);"
@@ -234,7 +234,7 @@ class Step:
             yield f"PERFORM FROM {source} u, LATERAL ({row}) t WHERE u.has;"
 
     def _statements(self) -> Iterator[str]:
-        """This order frees unique values first."""
+        """Yield the statements that apply the changes, in an order that frees unique values first."""
         targets = self.decision.targets
         # If a publication forbids a statement, all its rows are conflicts, but Postgres would refuse it even without rows.
         deletable = [one for one in targets if not any(publication.on_delete for publication in one.rules.publications)]

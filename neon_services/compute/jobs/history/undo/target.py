@@ -23,7 +23,9 @@ _UNPACKED_FIELDS_MAX = 50  # twice as many values of 64 bytes fit into a page
 
 
 def same(one: Attribute, left: str, right: str, *, is_stored: bool = False) -> str:
-    """Many types have no equality, and that of others ignores differences, so this compares bytes.
+    """Return the SQL that compares two values by their bytes.
+
+    Many types have no equality, and that of others ignores differences.
 
     A value that ``is_stored`` in the table can have other bytes than its image, such as an array's unused bitmap.
     """
@@ -81,12 +83,15 @@ class Target:
 
     @property
     def has_exchanged_keys(self) -> bool:
-        """A row that has lost its key counts as deleted, unless another row has got that key."""
+        """Return whether rows have exchanged keys.
+
+        A row that has lost its key counts as deleted, unless another row has got that key.
+        """
         return self.counts.deleted < self.lost_keys
 
     @property
     def may_pair_strangers(self) -> bool:
-        """Whether an old and a new row with the same key need not be the same row."""
+        """Return whether an old and a new row with the same key need not be the same row."""
         return self.has_exchanged_keys or self.has_reused_keys
 
     @property
@@ -94,7 +99,7 @@ class Target:
         return len(self.fields) > _UNPACKED_FIELDS_MAX
 
     def value(self, start: str, one: Attribute) -> str:
-        """The SQL of a field. ``start`` is ``u.o`` or ``u.m`` of a change, or a prefix of plain columns like ``t.p``."""
+        """Return the SQL of a field. ``start`` is ``u.o`` or ``u.m`` of a change, or a prefix of plain columns like ``t.p``."""
         return f"({start}).c{one.number}" if self.is_packed and start in ("u.o", "u.m") else f"{start}{one.number}"
 
     @property
@@ -103,27 +108,30 @@ class Target:
 
     @property
     def newer(self) -> list[Attribute]:
-        """The stored columns that the table has got since the mistake."""
+        """Return the stored columns that the table has got since the mistake."""
         return [one for one in self.attributes if one not in self.fields.values() and not one.generated]
 
     @property
     def first_key(self) -> list[str]:
-        """The names that the key's columns had at the mistake."""
+        """Return the names that the key's columns had at the mistake."""
         return [name for name, one in self.fields.items() if one in self.key_fields]
 
     @property
     def has_index(self) -> bool:
-        """Whether a single row can be found without a scan."""
+        """Return whether a single row can be found without a scan."""
         return self.key is not None and not self.key.is_gone
 
     @property
     def updated(self) -> list[Attribute]:
-        """The fields that the undo restores in any updated row."""
+        """Return the fields that the undo restores in any updated row."""
         return [one for name, one in self.fields.items() if name in self.counts.columns]
 
     @property
     def present(self) -> str:
-        """The table's rows. Operators of enums do not take domains, so the columns have their base types."""
+        """Return the subquery of the table's present rows.
+
+        Operators of enums do not take domains, so the columns have their base types.
+        """
         columns = "".join(f", {quoted(one.name)}::{one.base} AS p{one.number}" for one in self.attributes)
         return f"(SELECT ctid AS tid{columns} FROM ONLY {self.table.label})"
 
@@ -148,17 +156,17 @@ class Target:
         return all_of(f"{left}{one.number}::{one.base} {equals} {right}{one.number}::{one.base}" for one, equals in pairs)
 
     def text(self, start: str) -> str:
-        """A whole row, which stands for the key if there is none."""
+        """Return the SQL of a whole row as text, which stands for the key if there is none."""
         values = ", ".join(f"{self.value(start, one)}::{one.carrier}" for one in self.fields.values())
         return f'ROW({values})::text COLLATE "C"'
 
     def using(self, numbers: Iterable[int] | None) -> list[Attribute]:
-        """The columns that these depend on. None stands for all."""
+        """Return the columns that the columns with these numbers depend on. None stands for all."""
         used = [one for one in self.attributes if numbers is None or one.number in numbers]
         return self.attributes if any(one.generated for one in used) else used
 
     def touches(self, used: list[Attribute]) -> str:
-        """Whether the undo of an update changes any of these columns. Empty if none does."""
+        """Return the SQL condition that the undo of an update changes any of these columns, or "" if none does."""
         own = [self.restores(one) for one in self.updated if one in used]
         return any_of(own) if own else ""
 

@@ -30,7 +30,7 @@ def comment(text: str) -> str:
 
 
 def block(body: str) -> str:
-    """A DO statement. Names and expressions in it can have any text."""
+    """Wrap the body in a DO statement. Names and expressions in the body can have any text."""
     tag = "$undo$"
     while tag in body:
         tag = f"{tag[:-1]}_$"

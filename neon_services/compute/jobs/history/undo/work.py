@@ -13,7 +13,7 @@ from neon_services.compute.jobs.history.undo.target import Target
 
 
 def _omitted_children(targets: list[Target], past: Past, pages: Pages, names: list[str]) -> Iterator[str]:
-    """Doubts about the tables that are not named, although a foreign key's action may have changed them."""
+    """Yield doubts about the tables that are not named, although a foreign key's action may have changed them."""
     for target in targets:
         for key in (key for key in target.rules.foreign_keys if target.at(key.parent)):
             children = [one for one in past.tables if one.is_among([key.child.label]) and not one.is_among(names)]
@@ -25,7 +25,7 @@ def _omitted_children(targets: list[Target], past: Past, pages: Pages, names: li
 async def add_run(
     plan: Plan, sink: Script | Live, run: int, sides: tuple[Past, Past], pages: Pages, progress: Progress
 ) -> list[Difference]:
-    """The differences, of which those that are left out have been measured. Raises Objection."""
+    """Add a run to the plan, and return its differences. Those that are left out have been measured. Raises Objection."""
     names = plan.order.tables
     renamed = {one.oid for one in plan.present.tables if names and one.is_among(names)}
     names = names + [one.label for one in sides[1].tables if one.oid in renamed and not one.is_among(names)]
