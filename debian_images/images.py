@@ -223,7 +223,10 @@ def _make_generic(image: Path) -> None:
 
 
 def in_chroot(lowers: list[Path], upper: Path, script: str, binds: dict[Path, str]) -> str:
-    """Run a script in a chroot over the image; its output. Raises UserError with the end of the output when it fails."""
+    """Run a script in a chroot over the image, and return its output.
+
+    Raises UserError with the end of the output if it fails.
+    """
     with chroot_command(lowers, upper, script, binds) as command:
         done = sh(*command, check=False)
     if done.returncode:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 
 class UserError(Exception):
-    """Something the user can mend; the message says what is wrong and how."""
+    """An error that the user can fix. The message says what is wrong and how to fix it."""
 
 
 def sh(*argv: object, check: bool = True, stdin: str | None = None) -> subprocess.CompletedProcess[str]:

@@ -202,7 +202,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Run one command; 0 when it was done."""
+    """Run one command, and return 0 if it succeeded."""
     args = _parser().parse_args(argv)
     if getattr(args, "command", [""])[:1] == ["--"]:
         args.command = args.command[1:]

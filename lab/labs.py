@@ -195,7 +195,7 @@ def _copy(source: Path, target: Path) -> None:
 
 
 def each(hosts: Iterable[Host], action: Callable[[Host], None]) -> None:
-    """Do it to all of them, some at a time; the first error is raised when all have been tried."""
+    """Apply the action to all hosts, several at a time. The first error is raised once all have been tried."""
     with ThreadPoolExecutor(max_workers=_AT_ONCE) as pool:
         tasks = [pool.submit(action, host) for host in hosts]
     for task in tasks:

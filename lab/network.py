@@ -43,7 +43,7 @@ class LabNetwork:
         return sh("ip", "-n", self.namespace, "link", "show", "br0", check=False).returncode == 0
 
     def ensure(self) -> None:
-        """Make the bridge; a namespace that was left half made is made anew."""
+        """Create the bridge. A half-made namespace is created again."""
         if self.exists():
             return
         self.destroy()

@@ -43,7 +43,7 @@ def require_emulator() -> None:
 
 
 class VirtualHost(Host):
-    """Commands reach it by ssh, so not while it is cut off."""
+    """A host that is a virtual machine. Commands reach it by ssh, so they fail while it is partitioned."""
 
     virtual = True
 

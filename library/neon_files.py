@@ -93,7 +93,7 @@ def differs(path: Path, content: str | None, owner: str, mode: int) -> bool:
 
 
 def have(path: Path, content: str | None, owner: str, mode: int) -> None:
-    """Make it so."""
+    """Write a file, or without ``content`` create a directory, with this owner and mode."""
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     if content is not None:
         write(path, content, owner=owner, mode=mode)

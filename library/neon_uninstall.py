@@ -244,7 +244,10 @@ def _leaders(group: Path) -> list[int]:
 
 
 def stop_endpoints(agent_group: Path, timeout_s: float = _ENDPOINT_STOP_S) -> list[str]:
-    """Shut down the endpoints, which survive the end of their agent; the names of those that did not stop in time."""
+    """Shut down the endpoints, which survive the end of their agent.
+
+    Return the names of those that did not stop in time.
+    """
     groups = [path.parent for path in sorted(agent_group.glob("[!_]*/cgroup.procs"))]
     leaders = {descriptor: group.name for group in groups for descriptor in _leaders(group)}
     ended, deadline = select.poll(), time.monotonic() + timeout_s
@@ -281,7 +284,7 @@ def shut_down(unit: str) -> list[str]:
 
 
 def stop(unit: str) -> None:
-    """Stop a unit for good, with the processes that it leaves to its successor."""
+    """Stop a unit permanently, with the processes that it leaves to its successor."""
     run("systemctl", "disable", "--now", unit)
     subprocess.run(["systemctl", "kill", "--kill-whom=all", "--signal=KILL", unit], capture_output=True, check=False)
     REMOVED.mkdir(mode=0o700, exist_ok=True)

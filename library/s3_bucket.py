@@ -194,7 +194,7 @@ def users(known: list[str], ours: list[str], *, take_over: bool, where: str) -> 
 
 
 def note_users(client, p: dict[str, Any]) -> bool:
-    """Keep in the bucket who uses it; whether that has changed. Raises BucketError."""
+    """Record in the bucket which hosts use it, and return whether that has changed. Raises BucketError."""
     bucket, prefix = p["bucket"], p["prefix"]
     where = f"bucket {bucket}" + (f" below {prefix}" if prefix else "")
     # The epoch is written first: a recovery that is cut off in between asks for one more, and never leaves old hosts writing.
@@ -286,7 +286,10 @@ def has_probe() -> bool:
 
 
 def probe(p: dict[str, Any], scratch: Path, ca_file: str | None) -> list[str]:
-    """Make the services' calls with their client, account and kind of credentials file; its warnings. Raises BucketError."""
+    """Make the services' calls with their client, account and kind of credentials file, and return the warnings.
+
+    Raises BucketError.
+    """
     names = {"aws_access_key_id": "access_key", "aws_secret_access_key": "secret_key", "aws_session_token": "session_token"}
     if p["credential_process"]:
         names = {"credential_process": "credential_process"}

@@ -25,7 +25,7 @@ class Build:
 
     @classmethod
     def of(cls, version: str, major: int) -> Build:
-        """Ask dpkg. Raises CalledProcessError."""
+        """Read the build's packages from dpkg. Raises CalledProcessError."""
         server, installed, pins = f"postgresql-{major}", {}, []
         for line in subprocess.check_output(["dpkg-query", "-W", "-f", _FORMAT], text=True).splitlines():
             name, source, status, has, depends = line.split("\t")

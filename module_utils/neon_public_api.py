@@ -52,7 +52,7 @@ class PublicApi:
         return self._api.call_patiently("GET", path, patience_s=_PATIENCE_S)
 
     def change(self, method: str, path: str, body: Any = None) -> Any:
-        """Carry out a change, unless this is check mode; the answer."""
+        """Carry out a change unless this is check mode, and return the answer."""
         return None if self._check_mode else self._api.call_patiently(method, path, body, patience_s=_PATIENCE_S)
 
     def upgrade(self, branch: dict[str, Any], body: dict[str, Any]) -> None:

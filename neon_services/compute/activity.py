@@ -62,7 +62,7 @@ _FIGURES = ("connections", "buffer_hits", "buffer_reads", "pageserver_lag_bytes"
 
 
 class ActivityWatch:
-    """Keeps ``last_active`` of the status up to date: every second, and when somebody is about to decide by it."""
+    """Keeps ``last_active`` of the status up to date: every second, and before any decision that depends on it."""
 
     def __init__(self, status: ComputeStatus) -> None:
         self._status = status

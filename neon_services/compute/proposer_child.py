@@ -86,7 +86,7 @@ class ProposerProgram:
             self._forked.communicate()
 
     def start(self, arguments: list[str], environment: dict[str, str]) -> "subprocess.Popen[bytes]":
-        """Let it run."""
+        """Start the walproposer, and return its process."""
         if self._forked is None:
             return self._popen(die_with_parent(os.getpid(), "KILL"), arguments, environment)
         _write_line(self._forked, [arguments, environment])
@@ -145,7 +145,7 @@ class ProposerChild:
         self.ended: asyncio.Future[int] = loop.create_future()
 
     async def start(self, program: ProposerProgram, config_path: Path, environment: dict[str, str]) -> None:
-        """Start it; it begins the election at once."""
+        """Start the walproposer, which begins its election at once."""
         self._process = program.start(["--config", str(config_path)], environment)
         loop = asyncio.get_running_loop()
         self._lines = asyncio.StreamReader()
@@ -217,19 +217,28 @@ class ProposerChild:
         return lsn
 
     async def attach(self, host: str, port: int, user: str, start_lsn: Lsn) -> None:
-        """Let it take Postgres's WAL from ``start_lsn`` on; returns when it does. Raises ProposerFailed."""
+        """Tell the walproposer to stream Postgres's WAL from ``start_lsn`` on, and wait until it does.
+
+        Raises ProposerFailed.
+        """
         self._send({"command": "attach", "host": host, "port": port, "user": user, "start_lsn": format_lsn(start_lsn)})
         await asyncio.shield(self._attached)
 
     async def fetch(self, start_lsn: Lsn, end_lsn: Lsn, directory: Path) -> tuple[str | None, bool]:
-        """Let it write old WAL into files; why that failed (or None), and whether that WAL is gone. Raises ProposerFailed."""
+        """Tell the walproposer to write old WAL into files.
+
+        Return why that failed (or None), and whether that WAL is gone. Raises ProposerFailed.
+        """
         self._fetched = asyncio.get_running_loop().create_future()
         lsns = {"start_lsn": format_lsn(start_lsn), "end_lsn": format_lsn(end_lsn)}
         self._send({"command": "fetch", **lsns, "directory": str(directory)})
         return await asyncio.shield(self._fetched)
 
     async def append(self, start_lsn: Lsn, wal: bytes, directory: Path) -> None:
-        """Let it propose WAL of ours, by a file in this directory; returns when a quorum has it. Raises NeonError, OSError."""
+        """Pass our own WAL to the walproposer through a file in this directory, and wait until a quorum has it.
+
+        Raises NeonError, OSError.
+        """
         self._appended = asyncio.get_running_loop().create_future()
         path = directory / APPENDED_FILE
         try:
@@ -240,7 +249,10 @@ class ProposerChild:
             path.unlink(missing_ok=True)
 
     async def stop(self, timeout_s: float) -> Lsn | None:
-        """Let it commit what it has, at most so long, and end. The last committed LSN, or None when it cannot say."""
+        """Give the walproposer a limited time to commit what it has, and stop it.
+
+        Return the last committed LSN, or None if the walproposer cannot say.
+        """
         try:
             self._send({"command": "stop", "timeout_s": timeout_s})
             async with asyncio.timeout(timeout_s + KILL_AFTER_S):
@@ -252,7 +264,7 @@ class ProposerChild:
             await self.kill()
 
     async def kill(self) -> None:
-        """End it at once and reap it."""
+        """Kill the walproposer and reap it."""
         process = self._process
         if process is None:
             return

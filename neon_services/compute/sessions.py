@@ -26,14 +26,14 @@ class ChangeRefused(NeonError):
 
 
 class _AnyText(Loader):
-    """Shared catalogs have names in the encodings of all databases."""
+    """Loads text that may not be UTF-8, because shared catalogs have names in the encodings of all databases."""
 
     def load(self, data: Buffer) -> str:
         return bytes(data).decode(errors="replace")
 
 
 def with_any_text(session: Session) -> Session:
-    """Let it read names that are no valid UTF-8."""
+    """Let a session read names that are not valid UTF-8."""
     for kind in ("name", "text"):
         session.adapters.register_loader(kind, _AnyText)
     return session
@@ -87,7 +87,7 @@ class Server:
 
 
 async def execute(session: Session, statement: str, *parts: str | sql.Composable) -> None:
-    """Run a statement with these in the places of ``{}``; a text is an identifier."""
+    """Run a statement with the arguments in the places of ``{}``. A string is quoted as an identifier."""
     composed = [sql.Identifier(part) if isinstance(part, str) else part for part in parts]
     await session.execute(sql.SQL(statement).format(*composed))  # type: ignore[arg-type]
 

@@ -183,7 +183,7 @@ class Agent:
         return endpoint
 
     async def wake(self, endpoint_id: str, wanted: Wanted) -> dict[str, Any]:
-        """Let it run like this; its description when it accepts connections."""
+        """Run the endpoint with this configuration, and return its description once it accepts connections."""
         with self._use(endpoint_id) as endpoint:
             try:
                 if wanted.past_of is not None and endpoint.used_at is None:
@@ -223,7 +223,7 @@ class Agent:
         return self._was_full
 
     async def suspend(self, endpoint_id: str, *, keep_cache: bool = True) -> dict[str, Any]:
-        """Stop it in order."""
+        """Shut an endpoint down cleanly."""
         warning = await self._known(endpoint_id).suspend(keep_cache=keep_cache)
         return self._known(endpoint_id).describe() | {"warning": warning}  # raises if another request has deleted it
 
@@ -292,7 +292,7 @@ class Agent:
         }
 
     async def delete(self, endpoint_id: str) -> None:
-        """Stop it and delete its files, if there are any."""
+        """Stop an endpoint and delete its files, if there are any."""
         with self._use(endpoint_id) as endpoint:
             await endpoint.delete()
 

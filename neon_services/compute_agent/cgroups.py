@@ -160,7 +160,7 @@ class CgroupLauncher:
         return {group.name for group in self._top.iterdir() if group.is_dir()} - {OWN, _START}
 
     async def clear(self, directory: Path, *, crashed: bool) -> bool:
-        """Remove the group. Nothing runs then, so nobody needs the directory."""
+        """Remove the control group. No process runs then, so the directory is not needed."""
         if (group := self._top / directory.name).exists():
             await asyncio.to_thread(_remove, group)
         return True

@@ -254,7 +254,7 @@ class Compute:
                 part.signal(signal.SIGKILL)
 
     async def wait_end(self, timeout_s: float | None) -> bool:
-        """Wait until compute_ctl has ended; whether it has."""
+        """Wait for compute_ctl to end, and return whether it has."""
         if self._process is None:
             return True
         await asyncio.wait([self._process.ended], timeout=timeout_s)
@@ -289,7 +289,7 @@ class Compute:
         await self._request("GET", "/status")
 
     async def configure(self, config: str) -> None:
-        """Let it run with another configuration. Raises ComputeFailed."""
+        """Give the running compute another configuration. Raises ComputeFailed."""
         self.error = (await self._request("POST", "/configure", config)).error
 
     async def promote(self, config: str) -> None:
@@ -374,12 +374,12 @@ class Compute:
         return answer
 
     def abort(self) -> None:
-        """Let it end at once, and save nothing."""
+        """End the compute at once, without saving anything."""
         if self._process is not None:
             self._process.signal(signal.SIGQUIT)
 
     def ask_to_stop(self) -> bool:
-        """Begin to stop it; whether it may have something to save."""
+        """Begin to stop the compute, and return whether it may have something to save."""
         in_order = self.serves or self._was_asked_to_stop
         if self._process is not None and not self._was_asked_to_stop:
             self._process.signal(signal.SIGTERM)
@@ -387,7 +387,7 @@ class Compute:
         return in_order
 
     async def stop(self, patience_s: float = STOP_TIMEOUT_S) -> None:
-        """Stop it in order, or at once when that takes too long, and forget it. ``error`` says what was not in order."""
+        """Stop the compute cleanly, or at once if that takes too long, and release it. ``error`` says what went wrong."""
         timeout_s = patience_s if self.ask_to_stop() else CRASH_GRACE_S
         is_planned = timeout_s >= STOP_TIMEOUT_S  # a compute that is being deleted has nothing worth saving
         if self._process is not None and not await (
@@ -399,7 +399,7 @@ class Compute:
         self.detach()
 
     def detach(self) -> None:
-        """Leave it as it is, for another agent to find."""
+        """Leave the compute running, for another agent to find."""
         for part in (self._process, self._postmaster, self._notifications):
             if part is not None:
                 part.close()

@@ -155,7 +155,10 @@ class Endpoint:
             self._watch(compute)
 
     async def wake(self, wanted: Wanted) -> dict[str, Any]:
-        """Let it run like this. Returns when it accepts connections. Raises ApiError, ComputeFailed, ConfigError."""
+        """Run the endpoint with this configuration, and return once it accepts connections.
+
+        Raises ApiError, ComputeFailed, ConfigError.
+        """
         asked_at = self._used_at = time.time()
         if self.file is not None and wanted.follows_move(self.file.wanted):
             self._abort_stuck_start()
@@ -178,7 +181,7 @@ class Endpoint:
             return {**self.describe(), "cold": cold, "catalog_changes": msgspec.to_builtins(outcomes)}
 
     async def suspend(self, *, keep_cache: bool = True) -> str:
-        """Stop it in order; what this stop has dropped."""
+        """Shut the endpoint down cleanly, and return what this stop has dropped."""
         async with self._lock:
             compute = self._compute
             self._note_jobs(False)
@@ -188,7 +191,9 @@ class Endpoint:
             return "" if compute is None else compute.dropped or compute.error or ""
 
     async def fence(self, version: int) -> None:
-        """Stop it in order, and never start it with an earlier configuration: a control plane may act on a stale state."""
+        """Stop the endpoint cleanly, and never start it with an earlier configuration: a control plane may act on a stale
+        state.
+        """
         async with self._lock:
             version = max(version, int(self._fence.read_text()) if self._fence.exists() else 0)
             await asyncio.to_thread(replace_durably, self._fence, str(version).encode())
@@ -248,7 +253,7 @@ class Endpoint:
             return await dump_schema(pg_dump, self._directory.path, file.first_port, database, file.wanted.pg_version)
 
     async def delete(self) -> None:
-        """Stop it, and delete all that is here of it."""
+        """Stop the endpoint, and delete all its files on this host."""
         self._abort_stuck_start()
         async with self._lock:
             await self._stop(_PATIENCE_AT_THE_END_S)

@@ -70,7 +70,7 @@ def _pooler_problem() -> str:
 
 
 class HttpApi:
-    """Requests in, JSON out; the agent does the work."""
+    """The agent's HTTP handlers, which parse requests and leave the work to the agent."""
 
     def __init__(self, agent: Agent, agent_id: str, pg_distrib_dir: Path) -> None:
         self._agent = agent

@@ -17,7 +17,7 @@ class Launcher(Protocol):
         ...
 
     async def launch(self, start: Start) -> int:
-        """Start compute_ctl; its pid. Raises NeonError."""
+        """Start compute_ctl, and return its pid. Raises NeonError."""
         ...
 
     def limit(self, endpoint_id: str, compute_units: float, reserved_units: float = 0) -> None:

@@ -80,7 +80,7 @@ class Template:
             self._socket = self._begin()
 
     async def start(self, start: Start) -> int:
-        """Start a compute_ctl; its pid. Raises NeonError."""
+        """Start a compute_ctl, and return its pid. Raises NeonError."""
         return await asyncio.shield(self._exchange(start))  # the answer to a start that was given up is not for the next
 
     async def _exchange(self, start: Start) -> int:

@@ -39,7 +39,7 @@ class WritebackWatch:
         os.close(self._descriptor)
 
     async def failure(self) -> str:
-        """Wait for an error; its description."""
+        """Wait for a writeback error, and return its description."""
         while True:
             # By the clock, so that all computes of a host cause one flush together, and not one each.
             await asyncio.sleep(PERIOD_S - time.time() % PERIOD_S)
@@ -47,7 +47,7 @@ class WritebackWatch:
                 return problem
 
     async def sync(self) -> str | None:
-        """Write all dirty files; the description of an error since the last time."""
+        """Write all dirty files, and return the description of any error since the last call."""
         code = await asyncio.to_thread(self._sync)
         return os.strerror(code) if code else None
 

@@ -19,7 +19,7 @@ _PERIOD_S = 10.0
 
 
 class OfferedCertificate(Collector):
-    """Answers from memory, so that a hung disk blocks no scrape."""
+    """The offered certificate. It is served from memory, so that a hung disk blocks no scrape."""
 
     def __init__(self) -> None:
         self._chain = b""

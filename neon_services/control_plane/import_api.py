@@ -222,7 +222,7 @@ def _project(state: State, wish: Import, generation: int = _FILLING_GENERATION +
 
 
 def _add_project(state: State, wish: Import, project_id: str, endpoint_id: str) -> Branch:
-    """Add the project to a draft; its branch. Raises Refused, NoRoom."""
+    """Add the project to a draft, and return its branch. Raises Refused, NoRoom."""
     if _is_decided(state, wish):
         raise Refused(409, f"a later import of {wish.name!r} has replaced this one")
     ids = project_id, new_id("br-"), endpoint_id

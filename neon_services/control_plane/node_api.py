@@ -38,7 +38,7 @@ _NEEDS_TOKEN = {Scope.PAGESERVER_API: "location_config", Scope.SAFEKEEPER_DATA: 
 
 
 class NodeApi:
-    """Nodes come in by registering, or by an operator.
+    """The routes for nodes and their tenants. A node registers itself, or an operator registers it.
 
     A node has one address. While it answers there, nobody else gets its identity: a second cluster made of a copied inventory
     would take the first one's data away.
@@ -345,7 +345,7 @@ class NodeApi:
         )
 
     async def forget(self, request: web.Request) -> web.Response:
-        """Take out a node that is gone for good. Its number may not be given to another one."""
+        """Deregister a node that is permanently lost. Its ID must not be given to another node."""
         kind, node_id = request.match_info["kind"], request.match_info["id"]
 
         def forget(state: State) -> None:

@@ -133,7 +133,7 @@ class Authority:
         return _private_pem(key), certificate.public_bytes(Encoding.PEM), certificate.serial_number
 
     def install(self, directory: Path, *names: str) -> int:
-        """Write server.key and server.crt, the key first; the serial number."""
+        """Write server.key and server.crt, the key first, and return the serial number."""
         key, certificate, serial = self.issue(*names)
         (directory / "server.key").write_bytes(key)
         (directory / "server.crt").write_bytes(certificate)

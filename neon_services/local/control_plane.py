@@ -175,7 +175,10 @@ class ControlPlane:
         self.operate("POST", "/project", body | {"timelines": [timeline]})
 
     def connect(self) -> str:
-        """Start the endpoint of the oldest project, which is made if there is none; the connection string of its database."""
+        """Start the endpoint of the oldest project, creating a project if there is none.
+
+        Return the connection string of its database.
+        """
         if not self.projects():
             self.call("POST", "/projects", {"project": {"name": "local"}})
         project = f"/projects/{self.projects()[-1]['id']}"

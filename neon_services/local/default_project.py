@@ -45,7 +45,7 @@ class Record(msgspec.Struct):
 
 
 class DefaultProject:
-    """Create it before the services start, because it refuses a directory that does not fit."""
+    """The default project. Construct this before the services start, because it refuses a directory that does not fit."""
 
     def __init__(self, control: ControlPlane, wanted: PostgresEnv | None) -> None:
         """Load the project's record, which must exist unless ``wanted`` is given. Raises ConfigError."""

@@ -30,7 +30,7 @@ def scripts_in(directory: Path | None) -> list[Path]:
 
 
 def run_scripts(directory: Path | None, environment: dict[str, str]) -> None:
-    """Run them in the order of their names. The environment tells psql where to connect. Raises NeonError."""
+    """Run the init scripts in the order of their names. The environment tells psql where to connect. Raises NeonError."""
     for path in scripts_in(directory):
         try:
             status = _run(path, environment)

@@ -191,7 +191,10 @@ def find_marked(base: Path) -> list[int]:
 
 
 def end_leftovers(base: Path, timeout_s: float = 10.0) -> bool:
-    """End what an earlier run with this directory has left; whether there was any. Raises NeonError when it does not end."""
+    """End the processes that an earlier run with this directory has left, and return whether there were any.
+
+    Raises NeonError if they do not end.
+    """
     deadline = time.monotonic() + timeout_s
     found = first = find_marked(base)
     while found:

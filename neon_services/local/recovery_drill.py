@@ -152,7 +152,7 @@ def start_second(settings: dict[str, Any], directory: Path, token: str | None) -
 
 
 async def drill(living: Pageserver, settings: dict[str, Any], directory: Path) -> str | None:
-    """Compare one branch; a summary, or None without a branch. Raises NeonError when it is not the same."""
+    """Compare one branch, and return a summary, or None if there is no branch. Raises NeonError if the restore differs."""
     empty: set[str] = set()
     while tenants := [location for location in attached(living) if location[0] not in empty]:
         tenant, generation = random.choice(tenants)

@@ -23,7 +23,7 @@ _START_TIMEOUT_S = 300  # a slow or busy host must not look like a bad build
 
 
 def _execute(cluster: Cluster, name: str, statement: str) -> int:
-    """Run a statement on a compute with an empty disk; its row count."""
+    """Run a statement on a compute with an empty disk, and return its row count."""
     sql, http, internal_http = choose_ports(_COMPUTE_PORTS).values()
     compute = cluster.compute(name, cluster.timeline, (sql, http, internal_http))
     compute.start()

@@ -83,7 +83,7 @@ class State:
     safekeepers: int = 3
 
     def save(self, path: Path) -> None:
-        """Write it durably."""
+        """Write the state file durably."""
         replace_durably(path, json.dumps(asdict(self), indent=2).encode() + b"\n")
 
 

@@ -62,7 +62,7 @@ def _accept_any_ttl(client: socket.socket) -> None:
 
 
 def stop_accepting(listener: socket.socket) -> None:
-    """Close it without cancelling its task, which may be busy with the handshakes of accepted clients."""
+    """Close the listener without cancelling its task, which may be busy with the handshakes of accepted clients."""
     asyncio.get_running_loop().remove_reader(listener)
     listener.close()
 

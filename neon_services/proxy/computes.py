@@ -77,7 +77,7 @@ class Computes:
         return self._clients.taken
 
     def admit_client(self, address: str) -> Callable[[], None]:
-        """Count a new connection; the function that gives its place back. Raises Refusal."""
+        """Count a new connection, and return the function that frees its slot. Raises Refusal."""
         group = address_group(address)
         leave = self._clients.take(group) if self._client_rate.allows(group) else None
         if leave is None:
@@ -121,9 +121,9 @@ class Computes:
     async def reach(
         self, target: Target, address: str, connect: Callable[[Compute], Awaitable[T]]
     ) -> tuple[T, Callable[[], None]]:
-        """Wake the endpoint for a client and connect with ``connect``, which raises OSError when nobody is there.
+        """Wake the endpoint for a client and connect with ``connect``, which raises OSError if the compute is unreachable.
 
-        Also the function that gives the session's place back: call it when the session ends. Raises Refusal.
+        Return its result and the function that frees the session's slot: call that when the session ends. Raises Refusal.
         """
         with contextlib.suppress(Unanswered):  # _reach() asks again, for longer
             await self._control_plane.check_address(target.endpoint, address)
@@ -145,7 +145,7 @@ class Computes:
             return await self._reach(target, address, connect_within_limits), places.pop_all().close
 
     def take_session(self, endpoint: str, *, pooled: bool) -> Callable[[], None]:
-        """Count a session; the function that gives its place back. Raises Refusal."""
+        """Count a session, and return the function that frees its slot. Raises Refusal."""
         leave = (self._pooled_sessions if pooled else self._sessions).take(endpoint)
         if leave is None:
             raise refusals.too_many_for_endpoint()

@@ -74,7 +74,7 @@ class Places:
         self._taken: Counter[str] = Counter()
 
     def take(self, key: str) -> Callable[[], None] | None:
-        """Take one place; the function that gives it back. None when all are taken."""
+        """Take a slot and return the function that frees it, or None if all slots are taken."""
         if self._taken[key] >= self._most:
             return None
         self._taken[key] += 1

@@ -41,7 +41,7 @@ class Moves:
                     end()
 
     def watch(self, compute: Compute, end: Callable[[], None]) -> Callable[[], None]:
-        """Call ``end`` when the compute is stale; the function that ends the watch."""
+        """Call ``end`` when the compute becomes stale. Return the function that ends the watch."""
         if compute.moves is None:
             return lambda: None
         if self.is_stale(compute):

@@ -19,7 +19,7 @@ _TIMEOUT = aiohttp.ClientTimeout(total=4.0, connect=1.0)
 
 
 class Peers:
-    """``urls`` gives the other proxies. ``deliver`` takes their requests, and passes them to no other proxy."""
+    """The other proxies, which ``urls`` lists. ``deliver`` takes their requests, and passes them to no other proxy."""
 
     def __init__(self, session: aiohttp.ClientSession, urls: Callable[[], Iterable[str]], deliver: PassOn) -> None:
         self._session, self._urls, self._deliver = session, urls, deliver

@@ -34,7 +34,10 @@ class _Kept(Generic[T]):
 
 
 class SharedAnswers(Generic[K, T]):
-    """``ask`` finds an answer; it is good for ``fresh_s``, and for ``usable_s`` while ``ask`` raises Unanswered."""
+    """A cache of the answers of ``ask``.
+
+    An answer is good for ``fresh_s``, and for ``usable_s`` while ``ask`` raises Unanswered.
+    """
 
     def __init__(
         self, ask: Callable[[K], Awaitable[T]], fresh_s: float, usable_s: float, clock: Callable[[], float] | None = None
@@ -63,7 +66,7 @@ class SharedAnswers(Generic[K, T]):
         return await asyncio.shield(asking)
 
     async def is_slow(self, key: K) -> bool:
-        """Ask now, unless a question is under way; whether that stays open for longer than ``PATIENCE_S``."""
+        """Ask now unless a request is under way, and return whether it stays open for longer than ``PATIENCE_S``."""
         asking = self._question(key)
         if (left_s := self._slow_at[key] - self._clock()) > 0:
             await asyncio.wait({asking}, timeout=left_s)

@@ -45,7 +45,7 @@ async def read_libraries(session: Session) -> list[str]:
 
 
 async def read_settings(session: Session) -> dict[str, str]:
-    """Return them by lower-case name.
+    """Return the source's settings by lower-case name.
 
     A setting of the role, the database or the session hides the server's value, which only the files then show.
     """

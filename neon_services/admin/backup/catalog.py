@@ -142,7 +142,7 @@ class Catalog(msgspec.Struct, kw_only=True):
         return next(((chain, base) for chain, base in reversed(self.bases()) if base.time_s <= time_s), None)
 
     def expire(self, cutoff_s: float) -> bool:
-        """Drop the bases that no restore to the cutoff or later needs; whether there were any."""
+        """Drop the bases that no restore to the cutoff or later needs, and return whether there were any."""
         bases, oldest_needed = self.bases(), self.base_for(cutoff_s)
         expired = bases[: bases.index(oldest_needed)] if oldest_needed else []
         for chain, base in expired:

@@ -71,7 +71,7 @@ def _option_sql(options: tuple[Option, ...], where: str) -> sql.Composable:
 
 
 async def _roles(session: Session, roles: tuple[Role, ...], privileged_role: str) -> list[str]:
-    """Create and change roles; the names of those that were left alone.
+    """Create and change roles, and return the names of those that were left alone.
 
     Whoever may ask for a role need not be somebody who may reach this host. So a password opens no role that could, unless the
     specification itself makes it a superuser.

@@ -108,7 +108,7 @@ class CatalogChanges:
         self._ledger = await write_ledger(session, self._ledger.ended(change.id, outcome, numbers))
 
     async def _begin(self, session: Session, change: Change, numbers: list[int]) -> bool:
-        """Make a change that takes one transaction, or check another; whether it is done."""
+        """Apply a change that takes one transaction, or only check a longer one. Return whether the change is done."""
         match change.action:
             case "create_database":
                 await database_changes.check_create(session, change)

@@ -48,7 +48,7 @@ async def check_delete(session: Session, name: str) -> None:
 
 
 async def delete(server: Server, session: Session, name: str) -> None:
-    """Drop it, also when it is a template or has subscriptions. It may be repeated."""
+    """Drop a database, even if it is a template or has subscriptions. The call is idempotent."""
     if not await exists(session, _DATABASE, name):
         return
     log.info("dropping database %s", name)

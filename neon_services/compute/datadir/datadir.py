@@ -114,7 +114,9 @@ def build_data_directory(
     standby: bool = False,
     follows: bool = False,
 ) -> DataDirectory:
-    """Make ``path`` (which must not exist) from an uncompressed basebackup tar taken at ``base_lsn``; None: as it says.
+    """Build ``path``, which must not exist, from an uncompressed basebackup tar taken at ``base_lsn``.
+
+    If that is None, the tar's own LSN is used.
 
     ``spool`` is the directory of the SlruSpool that the tar went through; it becomes ``path``. ``adopt`` moves relation
     files of an earlier run there, and gives them the sizes of the basebackup.

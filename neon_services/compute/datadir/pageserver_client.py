@@ -91,7 +91,9 @@ async def _fetch_once(
 
 
 async def lease_lsn(address: PageserverAddress, ttid: TenantTimelineId, lsn: Lsn, token: str | None) -> int | None:
-    """Ask that history at ``lsn`` is kept. Until when (milliseconds since 1970), or None when it is refused.
+    """Ask the pageserver to retain history at ``lsn``.
+
+    Return the lease's end in milliseconds since 1970, or None if it is refused.
 
     Raises OSError, TimeoutError or NeonError when there is no answer.
     """

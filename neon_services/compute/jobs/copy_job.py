@@ -33,7 +33,7 @@ _SOURCE_SETTINGS = {"port": "5433", "max_locks_per_transaction": "1024"}
 
 
 async def run_copy(options: ComputeOptions, spec: ComputeSpec, order: CopyOrder) -> int:
-    """Write the outcome for the compute agent; the exit code."""
+    """Run a copy job, write its outcome for the compute agent, and return the exit code."""
     os.environ.pop("NOTIFY_SOCKET", None)  # the agent would take the stop of one server for the end of the job
     source_spec = replace(parse_spec(order.source), settings=spec.settings)
     source = JobNode(options, source_spec, "source", _SETTINGS | _SOURCE_SETTINGS)

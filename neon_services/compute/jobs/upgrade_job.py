@@ -36,7 +36,7 @@ class UpgradeJob:
         self._upgrade = PgUpgrade(work, old_postgres, new_postgres)
 
     async def run(self, privileged_role: str) -> int:
-        """Write the outcome beside the work directory; the exit code."""
+        """Run the upgrade, write its outcome beside the work directory, and return the exit code."""
         self._work.mkdir(mode=0o700)
         outcome, began = Outcome(), time.monotonic()
         try:

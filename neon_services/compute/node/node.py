@@ -147,7 +147,7 @@ class ComputeNode:
     # -- what others ask for
 
     def request_stop(self, mode: str, *, by_http: bool = False) -> None:
-        """Let the compute end; the first request counts, except that ``immediate`` overrides ``fast``."""
+        """Ask the compute to stop. The first request counts, except that ``immediate`` overrides ``fast``."""
         self.pooler.close()
         pending = Status.TERMINATION_PENDING_IMMEDIATE if mode == "immediate" else Status.TERMINATION_PENDING_FAST
         with contextlib.suppress(WrongStatus):
@@ -277,7 +277,7 @@ class ComputeNode:
     # -- the life
 
     async def run(self) -> int:
-        """Run until the end; the exit code."""
+        """Run the compute until it ends, and return the exit code."""
         loop = asyncio.get_running_loop()
         writeback = WritebackWatch(self.options.pgdata.parent)  # before the first file is written
         starting = loop.create_task(self._start(writeback))

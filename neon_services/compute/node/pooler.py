@@ -113,7 +113,7 @@ class Pooler:
             self._loop.call_soon_threadsafe(self._has_stale_plans.set)
 
     def close(self) -> None:
-        """End it before Postgres stops, or clients would queue here for a server that does not come back."""
+        """Stop PgBouncer before Postgres stops, or clients would queue for a server that does not come back."""
         self._is_closed = True
         self._kill()
         if self._watcher is not None:

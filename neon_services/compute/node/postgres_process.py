@@ -54,7 +54,7 @@ class PostgresProcess:
         self._log: PostgresLog | None = None
 
     async def start(self, environment: dict[str, str], settings: dict[str, str]) -> None:
-        """Start it on the directory, with settings that nothing overrides; its log goes where ours goes."""
+        """Start Postgres on the data directory, with settings that nothing overrides. Its log goes to compute_ctl's."""
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if 0 <= soft < DESCRIPTORS:
             wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
@@ -118,7 +118,7 @@ class PostgresProcess:
         self._signal(signal.SIGKILL)
 
     def reload(self) -> None:
-        """Let it read its configuration again."""
+        """Tell Postgres to reload its configuration."""
         self._signal(signal.SIGHUP)
 
     async def stop(self, mode: str) -> int:

@@ -296,7 +296,7 @@ class BranchHandlers:
         return json_response(answer, 201)
 
     async def make(self, project_id: str, body: NewBranchBody) -> tuple[str, list[str], list[str]]:
-        """Make a branch; its id, those of its endpoints, and those of the operations. Raises Refused."""
+        """Create a branch, and return its ID, its endpoints' IDs and the operations' IDs. Raises Refused."""
         return (await self.create_branch(project_id, body))[:3]
 
     async def create_branch(

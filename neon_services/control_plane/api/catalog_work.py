@@ -110,7 +110,7 @@ async def with_own_password(services: Services, project_id: str, branch_id: str,
 
 
 async def _outcome(services: Services, project_id: str, endpoint_id: str, operation_id: str, number: int) -> Refused | None:
-    """Wait until the change has ended; the refusal, if it is one."""
+    """Wait until the change has ended, and return its refusal, if any."""
     while True:
         try:
             answer = await services.computes.wake(project_id, endpoint_id)

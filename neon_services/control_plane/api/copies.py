@@ -105,7 +105,7 @@ async def plan_copy(
 
 
 def branch_off(state: State, project: Project, source: Branch, point: Point) -> str:
-    """Add a timeline to a draft that begins in a branch's one; its id."""
+    """Add to a draft a timeline that begins in a branch's timeline, and return its ID."""
     if point.timeline != source.timeline and not (point.lsn and point.timeline in former_timelines(project, source)):
         raise Refused(423, f"branch {source.name} is being restored: try again")
     lsn = point.lsn or project.timelines[point.timeline].verified_lsn  # for a scheduled snapshot of a logical follower

@@ -113,7 +113,10 @@ def add_imported_project(
     survey: Survey | None,
     libraries: list[str],
 ) -> Branch:
-    """Add it to a draft; its branch. ``ids`` are those of project, branch and endpoint. Raises Refused, NoRoom."""
+    """Add an imported project to a draft, and return its branch.
+
+    ``ids`` are those of project, branch and endpoint. Raises Refused, NoRoom.
+    """
     (project_id, branch_id, endpoint_id), now = ids, time.time()
     for other_id, other in state.peek():
         if other.name == project.name and not (other.deleting or other.recoverable_until):

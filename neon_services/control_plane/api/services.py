@@ -37,7 +37,10 @@ PRELOAD_LIBRARIES = ("auto_explain", "pg_cron", "pg_prewarm", "pg_stat_statement
 
 
 def add_operation(project: Project, action: Action, *, branch: str = "", endpoint: str = "", done_since: float = 0) -> str:
-    """Note in a draft what a client may wait for; its id. ``done_since``: it began then and is finished already."""
+    """Add to a draft an operation that a client may wait for, and return its ID.
+
+    With ``done_since``, it began at that time and is finished already.
+    """
     operation_id, now = str(uuid.uuid4()), time.time()
     project.operations[operation_id] = Operation(
         action=action, created_at=done_since or now, finished_at=now if done_since else 0, branch=branch, endpoint=endpoint

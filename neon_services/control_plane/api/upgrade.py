@@ -98,7 +98,7 @@ class _Run:
         return check_free(project, wish.name or wish.preserve_under_name or next(n for n in numbered if n not in taken))
 
     async def begin(self) -> str:
-        """Check all that can be checked at once, and take the lease; the operation. Raises Refused, NodeError."""
+        """Check all that can be checked at once, take the lease, and return the operation's ID. Raises Refused, NodeError."""
         services, wish, state = self._services, self._wish, self._services.log.state
         if wish.name if wish.finalize else wish.preserve_under_name:
             raise Refused(422, "name is for the branch of a rehearsal, and preserve_under_name for the old one with finalize")

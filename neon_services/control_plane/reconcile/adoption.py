@@ -37,7 +37,7 @@ class Adoption(msgspec.Struct):
 
 
 def adopt(state: State, wish: Adoption, project_id: str) -> str:
-    """Add the project to a draft, or what it lacks; its id. Raises ApiError when nodes are not registered."""
+    """Add the project, or what it lacks, to a draft, and return its ID. Raises ApiError if nodes are not registered."""
     if wish.pageserver not in state.pageservers:
         raise ApiError(409, f"pageserver {wish.pageserver} is not registered")
     now = time.time()

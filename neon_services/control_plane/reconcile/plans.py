@@ -27,21 +27,21 @@ _CREATIONS_AT_ONCE = 8
 
 @dataclass(frozen=True, slots=True)
 class Attach:
-    """Let the pageserver have the tenant with this generation, and running computes know of it."""
+    """The step that attaches the tenant to its pageserver with this generation, and tells the running computes."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
 class CreateTimeline:
-    """Make a timeline on pageserver and safekeepers."""
+    """The step that creates a timeline on its pageserver and safekeepers."""
 
     timeline: str
 
 
 @dataclass(frozen=True, slots=True)
 class CompleteTimeline:
-    """Give it to a safekeeper that was absent when it was made, or is one of those that have ``lost`` it."""
+    """The step that gives a timeline to a safekeeper that was absent at its creation, or is among those that ``lost`` it."""
 
     timeline: str
     safekeeper: int
@@ -50,7 +50,7 @@ class CompleteTimeline:
 
 @dataclass(frozen=True, slots=True)
 class StopEndpoint:
-    """End a compute that runs on a timeline which its branch has left."""
+    """The step that stops a compute on a timeline which its branch has left."""
 
     endpoint: str
 
@@ -64,7 +64,7 @@ class TellEndpoint:
 
 @dataclass(frozen=True, slots=True)
 class ConfigureEndpoint:
-    """Give a compute, if one runs, this version of its configuration."""
+    """The step that gives a compute, if one runs, this version of its configuration."""
 
     endpoint: str
     version: int
@@ -72,14 +72,14 @@ class ConfigureEndpoint:
 
 @dataclass(frozen=True, slots=True)
 class ChangeCatalog:
-    """Start a compute for the changes of roles and databases that a client waits for."""
+    """The step that starts a compute for the changes of roles and databases that a client waits for."""
 
     endpoint: str
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveEndpoint:
-    """End a compute that has left a host, and delete its files there."""
+    """The step that stops a compute that has left a host, and deletes its files there."""
 
     endpoint: str
     host: str

@@ -160,7 +160,7 @@ def _is_worth_it(source: float, target_afterwards: float) -> bool:
 def move_tenants(
     state: State, health: Health, now: float, rates: Rates = _NO_RATES, estimates: Rates = _NO_RATES
 ) -> dict[str, int]:
-    """Do that in a draft."""
+    """Apply the moves of ``choose_moves`` to a draft, and return them."""
     moves = choose_moves(state, health, now, rates, estimates)
     for project_id, target in moves.items():
         project = state.projects[project_id]

@@ -247,7 +247,9 @@ class Reconciler:
             self._urgent.begin(f"attaching project {project_id}", partial(self.reconcile, project_id))
 
     async def reconcile(self, project_id: str, *, has_just_decided: bool = False) -> None:
-        """Do what a client waits for. Raises what stopped it; what was done before that is marked.
+        """Carry out a project's steps that a client waits for.
+
+        Raises the error that stopped them, after recording those that were done.
 
         The writer of the log's last entry has the newest state, and saves a round trip to the bucket.
         """
@@ -322,7 +324,7 @@ class Reconciler:
             log.warning("project %s: a deleted endpoint may still run: %s", project_id, failure)
 
     async def _do_later(self, project_id: str, planned: Project, steps: list[Step]) -> list[str]:
-        """Do all that can be done now of what can wait, while others do what cannot; what failed.
+        """Carry out the steps that can wait, beside the urgent work of other tasks, and return the failures.
 
         A project that has changed since is left to the next round.
         """

@@ -91,7 +91,7 @@ class Recovery:
         self._reconciler = reconciler
 
     async def recover(self, state: State) -> list[Kept]:
-        """Look after all timelines; what is kept of each branch. Doing it again changes nothing.
+        """Recover all timelines, and return what is kept of each branch. The call is idempotent.
 
         Raises Refused, after all that can be done: one timeline that cannot come back keeps only its own branches away.
         """

@@ -144,7 +144,7 @@ def delete_recoverably(project: Project, branch_id: str, now: float, *, has_expi
 
 
 def recover_branch(state: State, project: Project, branch_id: str, now: float) -> None:
-    """Take that deletion back in a draft. Raises Refused, NoRoom."""
+    """Recover a deleted branch in a draft. Raises Refused, NoRoom."""
     deleted = project.deleted_branches.pop(branch_id)
     branch = deleted.branch
     if not project.has_timeline(branch.timeline):
@@ -203,7 +203,7 @@ def purge_project(project: Project) -> None:
 
 
 def forget_pageserver(state: State, node_id: int) -> None:
-    """Take a pageserver that is gone for good out of a draft. Raises Refused while projects are on it."""
+    """Remove a permanently lost pageserver from a draft. Raises Refused while projects are on it."""
     for project in state.projects.values():
         if project.pageserver == node_id:
             if not project.deleting:
@@ -216,7 +216,7 @@ def forget_pageserver(state: State, node_id: int) -> None:
 
 
 def forget_safekeeper(state: State, node_id: int) -> None:
-    """Take a safekeeper that is gone for good out of a draft. Raises Refused while timelines count on it."""
+    """Remove a permanently lost safekeeper from a draft. Raises Refused while timelines count on it."""
     for project in state.projects.values():
         for timeline_id, timeline in project.timelines.items():
             if node_id in (*timeline.safekeepers, *timeline.new_safekeepers) and not project.deleting:
@@ -230,7 +230,7 @@ def forget_safekeeper(state: State, node_id: int) -> None:
 
 
 def forget_compute_host(state: State, host: str) -> None:
-    """Take a compute host that is gone for good out of a draft. Its endpoints go to others."""
+    """Remove a permanently lost compute host from a draft. Its endpoints move to other hosts."""
     del state.compute_hosts[host]
     load = units_by_compute_host(state)
     for project in state.projects.values():

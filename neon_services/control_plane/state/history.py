@@ -34,7 +34,7 @@ def history_until(project: Project, branch: Branch, now: float) -> dict[str, flo
 
 
 def add_child(state: State, project: Project, ancestor: str, lsn: str, now: float) -> str:
-    """Add a timeline to a draft that begins at this LSN of another, or with "" at its end; its id. Raises NoRoom."""
+    """Add to a draft a timeline that begins at this LSN of another, or with "" at its end. Return its ID. Raises NoRoom."""
     timeline_id, major = str(TimelineId.generate()), project.timelines[ancestor].pg_version
     project.timelines[timeline_id] = Timeline(
         choose_safekeepers(state), ancestor=ancestor, ancestor_lsn=lsn, created_at=now, pg_version=major

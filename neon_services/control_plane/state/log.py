@@ -380,7 +380,7 @@ class ControlLog:
         return self._document
 
     def begin_at(self, number: int, entry: Document, document: Document) -> None:
-        """Take this as the state after that entry, instead of reading up to there. Raises CorruptionError."""
+        """Take the document as the state after entry ``number``, instead of reading up to there. Raises CorruptionError."""
         self._advance(number, entry, document, _state(State(), document, dict.fromkeys(document)))
 
     async def store_snapshot(self) -> None:

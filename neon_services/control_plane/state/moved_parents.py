@@ -13,7 +13,7 @@ def has_moved_parents(project: Project) -> bool:
 
 
 def restore_parents(project: Project) -> None:
-    """Alter a draft."""
+    """Restore the original parents of a project's branches in a draft."""
     branches = _branches(project)
     for branch in branches.values():
         branch.former_timelines = _former(branches, branch)

@@ -198,7 +198,7 @@ class SqlSession(pgclient.PgClient):
     # -- statements
 
     async def execute(self, statements: Sequence[tuple[str, Sequence[str | None]]], turn: Turn | None = None) -> list[Result]:
-        """Run statements with parameters in text, one behind the other; the first that fails ends it.
+        """Run statements with text parameters in order, and stop at the first that fails.
 
         All are sent at once, so it takes one round trip. Raises StatementFailed, AnswerTooLarge or ConnectionError. When this
         is cancelled, the compute is asked to cancel, too.

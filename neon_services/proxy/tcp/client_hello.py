@@ -15,7 +15,7 @@ _SERVER_NAME, _HOST_NAME = 0, 0
 
 
 class _Fields:
-    """Reads fields, each with its length in front, from bytes that somebody else wrote."""
+    """Reads length-prefixed fields from untrusted bytes."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data

@@ -34,7 +34,7 @@ class LostHosts:
         self.sessions: set[Session] = set()
 
     def look(self, most_repeats: int = MOST_REPEATS) -> None:
-        """End those that are lost."""
+        """End the sessions whose compute's host is lost."""
         for session in list(self.sessions):
             if session.is_closed():
                 continue

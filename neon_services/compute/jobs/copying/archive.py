@@ -71,7 +71,10 @@ class _Reader(io.BytesIO):
 
 
 def read_entries(archive: bytes, errors: str = "strict") -> list[Entry]:
-    """Return them in an order in which they can be restored. ``errors`` is for the decoder of UTF-8. Raises NeonError."""
+    """Return an archive's entries in an order in which they can be restored.
+
+    ``errors`` is for the decoder of UTF-8. Raises NeonError.
+    """
     reader = _Reader(archive)
     reader.errors = errors
     magic, version, sizes = reader.read(5), tuple(reader.read(3)[:2]), reader.read(3)

@@ -10,7 +10,7 @@ from neon_services.protocols.follow import Order
 
 @dataclass(frozen=True, slots=True)
 class Stream:
-    """Start a stream from this host, once any other has ended."""
+    """The choice to start a stream from this host, once any other stream has ended."""
 
     status: HostStatus
 
@@ -24,7 +24,7 @@ class Keep:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """This standby is still usable, but the next round will find a better host."""
+    """The choice to leave a standby that is still usable, because the next round will find a better host."""
 
     status: HostStatus
 

@@ -76,7 +76,10 @@ async def _read_stored(pageserver: PgClient) -> tuple[Origin | None, dict[str, i
 
 
 class FirstCopy(Follower):
-    """Ends when the pageserver has the timeline, which the control plane learns there."""
+    """The task that makes the first copy.
+
+    It ends when the pageserver has the timeline, which the control plane learns there.
+    """
 
     def __init__(self, order: Order, directory: Path, spec: ComputeSpec, pg_version: int) -> None:
         super().__init__(order, directory)

@@ -28,7 +28,10 @@ _EXTENSIONS = "SELECT extname FROM pg_extension ORDER BY 1"
 
 
 class Inspection(Follower):
-    """Ends in the state ``ended``, with the facts of a new source, or ``stopped`` with a refusal."""
+    """The task that inspects a source.
+
+    It ends in the state ``ended`` with the facts of a new source, or ``stopped`` with a refusal.
+    """
 
     def __init__(self, order: Order, directory: Path, installations: Path) -> None:
         super().__init__(order, directory)

@@ -40,7 +40,7 @@ _IS_STEPPING = "replication pauses while the data that are not replicated are be
 
 
 class LogicalFollower(Follower):
-    """Runs until the subscription is gone, or cannot go on."""
+    """A follower by logical replication, which runs until the subscription is gone or cannot go on."""
 
     def __init__(self, order: Order, pgdata: Path, server: Server, programs: Path, privileged_role: str) -> None:
         super().__init__(order, pgdata)

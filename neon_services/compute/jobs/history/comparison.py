@@ -127,7 +127,7 @@ def _not_compared(difference: Difference, error: Exception) -> list[str]:
 
 
 async def probe(difference: Difference) -> None:
-    """Give it a gap, unless the role sees all of the table."""
+    """Record a gap in the difference unless the role can read the whole table."""
     for past, table in ((side.past, side.table) for side in (difference.before, difference.after) if side.table):
         try:
             if await past.read(f"SELECT 1 WHERE row_security_active({table.oid}::oid)"):

@@ -25,7 +25,11 @@ async def files_of(past: Past) -> Files:
 
 
 class Listing:
-    """WAL names files. Those that are gone by the end of the period get their names from a compute of their own time."""
+    """A listing of transactions.
+
+    WAL names only files, so those that are gone by the end of the period get their table's name from a compute of their own
+    time.
+    """
 
     def __init__(self, order: Order, files: Files, files_at: Callable[[int], Awaitable[Files]]) -> None:
         self._order, self._files, self._files_at = order, files | {0: None}, files_at

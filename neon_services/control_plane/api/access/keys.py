@@ -99,7 +99,7 @@ def make_key(secret: str, wish: KeyBody) -> ApiKey:
 
 
 def add_key(state: State, key: ApiKey, after: int) -> int:
-    """Add a key to a draft; its id. Raises Refused, Missing.
+    """Add an API key to a draft, and return its ID. Raises Refused, Missing.
 
     With the number of the log's last entry as ``after``, and an entry for each key, no key gets the id of a revoked one.
     """

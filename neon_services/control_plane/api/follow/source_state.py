@@ -22,7 +22,7 @@ def latest(services: Services, project_id: str, follow: Follow) -> Follow:
 
 
 def take_latest(project: Project, seen: Follow) -> None:
-    """Alter a draft."""
+    """Give a following project in a draft the logins and settings that were last seen at its source."""
     if (follow := project.follow) is None:
         return
     old = follow.taken_settings

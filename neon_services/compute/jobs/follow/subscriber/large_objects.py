@@ -29,7 +29,7 @@ async def _read(session: Session, after: int, last: int) -> dict[int, list[objec
 
 
 async def copy_large_objects(source: Session, subscription: Subscription) -> None:
-    """Copy those that differ. Raises psycopg.Error."""
+    """Copy the large objects that differ from the source's. Raises psycopg.Error."""
     here, after, end = subscription.session, 0, 2**32 - 1
     while after < end:
         async with source.transaction(force_rollback=True):  # which closes the objects, also within a longer one

@@ -127,7 +127,7 @@ class Reconciler:
         return _Schema(dump, tables, digest(dump.digest, versions, await read_locale(source)))
 
     async def subscribe(self) -> bool:
-        """Begin a copy in an empty database; whether that has worked."""
+        """Begin a copy in an empty database, and return whether that has worked."""
         order, known = self._order, self.memory.roles
         self._follower.say("copying")
         async with await self._server.connect() as admin:
@@ -334,7 +334,7 @@ class Reconciler:
             await self.steps.unreplicated.copy_all(source, subscription)
 
     async def _verify(self, subscription: Subscription, *, waits: bool, is_fenced: bool) -> str:
-        """Move ``verified_lsn`` to a state that the source had; the problem that prevents this."""
+        """Advance ``verified_lsn`` to a state that the source had. Return the problem that prevents this, or ""."""
         memory, arrived = self.memory, self._applied_lsn
         async with self.source() as source, contextlib.AsyncExitStack() as held:
             await self._theirs.last.scope.apply(source)
@@ -376,7 +376,10 @@ class Reconciler:
         return ""
 
     async def _copy_sequences(self, source: Session, subscription: Subscription, *, commits: bool, is_held: bool) -> list[str]:
-        """Read them while no rows arrive, so that they are not behind those; the next transaction ID here."""
+        """Copy the sequences, and return the subscriber's next transaction ID.
+
+        They are read while no rows arrive, so that they are not behind the rows.
+        """
         if not is_held:
             await barrier.close_gate(subscription)
         if commits:

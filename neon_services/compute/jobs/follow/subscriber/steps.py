@@ -92,7 +92,7 @@ class Steps:
         return delay
 
     async def note(self, subscription: Subscription) -> int:
-        """Say in the WAL that a step ends here, while the subscription is still held; the LSN of that state.
+        """Mark the end of a step in the WAL while the subscription is still held, and return the LSN of that state.
 
         No note can name an LSN behind itself, so a first one covers the LSN that the second one names.
         """

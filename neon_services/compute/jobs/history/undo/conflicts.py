@@ -40,7 +40,10 @@ def families_with_moves(targets: list[Target]) -> dict[str, list[Target]]:
 
 
 class Decision:
-    """``sources`` has, by a target's number, the changes to decide. A target without an entry is left out."""
+    """The SQL that decides on an undo's changes.
+
+    ``sources`` has the changes by a target's number, and a target without an entry is left out.
+    """
 
     def __init__(self, targets: list[Target], sources: Mapping[int, str], lost_from: str, order: Order) -> None:
         """Prepare the decision. ``lost_from`` is a table whose deleted rows the undo does not bring back."""
