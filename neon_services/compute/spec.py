@@ -73,7 +73,7 @@ class ComputeSpec:
     follow: bool = False  #: ours; run no Postgres, but take the orders of protocols/follow.py
     keep_sessions: bool = False  #: ours; a planned stop drains the sessions first
     copy_key: str = ""  #: ours; it encrypts the options of disconnected foreign servers
-    memory_limit_mb: int = 0  #: ours; not a setting, which the library of an earlier release would refuse in a reload
+    memory_limit_mb: int = 0  #: ours; the limit near which the library cancels the largest query
     history: Order | None = None  #: ours; do not serve, but answer this
     memory_mb: int = 0  #: ours; the memory of the endpoint's size, where nothing limits it
 

@@ -49,7 +49,7 @@ class Live(Struct):
 class Order(Struct):
     """The history job's order, in ``spec.history``."""
 
-    #: "take_back" is an undo with the fields from ``commits`` on, which release 0.5.0 must refuse instead of ignoring them.
+    #: "take_back" is an undo with the fields from ``commits`` on.
     kind: Literal["transactions", "transaction", "undo", "take_back", "diff", "columns"]
     sources: dict[str, Source]
     before: Moment  #: for one transaction: the start of its commit record

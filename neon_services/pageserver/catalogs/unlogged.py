@@ -31,10 +31,11 @@ async def lacking_unlogged(timeline: Timeline, lsn: Lsn) -> list[str]:
     """
     with timeline.retention_at(lsn).reading(lsn):
         mark = await read_aux_file(timeline, CLEAN_STOP, lsn)
-        kept = stop.unlogged if mark and (stop := CleanStop.decode(mark)).end_lsn == lsn else {}
+        if mark and CleanStop.decode(mark).end_lsn == lsn:
+            return []
         files: dict[int, set[int]] = {}
         for tag in await timeline.relations.relation_sizes(lsn):
-            if tag.fork == keys.INIT_FORK and tag._replace(fork=keys.MAIN_FORK) not in kept:
+            if tag.fork == keys.INIT_FORK:
                 files.setdefault(tag.db, set()).add(tag.rel)
         found: list[str] = []
         for database in (await read_shared_catalogs(timeline, lsn)).databases if files else ():

@@ -258,9 +258,8 @@ def _snapshot(kept: int) -> memoryview:
 
 def _read_origin(snapshot: memoryview) -> tuple[str, float | None]:
     """Return the timeline and idle_session_timeout, as postgres_ext/neon/sessions/snapshot.c writes them."""
-    size, timeline, timeout_ms = _ORIGIN.unpack(bytes(snapshot[: _ORIGIN.size]).ljust(_ORIGIN.size))
-    has_timeout = size >= _ORIGIN.size - 5  # a library of an earlier release sends none
-    return timeline.decode("latin-1"), timeout_ms / 1000 if has_timeout and timeout_ms else None
+    _, timeline, timeout_ms = _ORIGIN.unpack(bytes(snapshot[: _ORIGIN.size]).ljust(_ORIGIN.size))
+    return timeline.decode("latin-1"), timeout_ms / 1000 if timeout_ms else None
 
 
 def _resume_request(key: bytes, snapshot: memoryview, idle_s: float) -> bytes:

@@ -15,7 +15,7 @@
 #define SPACES " \t\n\r\f\v"
 
 static const char *const words[] = {
-	"password", "identified by", "postgres://", "postgresql://", "dblink", "scram_client_key", "oauth_client_secret"
+	"passw", "pasw", "identified by", "postgres://", "postgresql://", "dblink", "scram_client_key", "oauth_client_secret"
 };
 static const char *const verbs[] = {"create", "alter"};
 static const char *const objects[] = {"role", "user", "group", "subscription", "server"};

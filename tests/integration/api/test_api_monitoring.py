@@ -235,6 +235,7 @@ def test_no_failed_statement_leaves_its_password_in_the_log(new_project):
         "create user nobody identified by 'hunter2'",
         "alter role nobody pasword 'hunter2'",
         "ALTER\n  USER nobody passwrd hunter2",
+        "alter rol nobody passwrd 'hunter2'",
         "create group nobody'hunter2'",
         "do $$ begin execute 'alter ' || 'role nobody pasword hunter2'; end $$",
         "create user mapping for current_user server nowhere options (pasword 'hunter2')",

@@ -185,6 +185,7 @@ def test_an_import(whole, source):
     for form in (f"--directory {shell.directory / 'refused'} --owner {shell.directory.owner()}", "> refused.tar"):
         assert UNLOGGED in shell.run(f"neon-admin export whole/main {form}", 1)
     assert exported(shell, "whole/main", OF_SETTINGS | OF_DATA, "--discard-unlogged 'shop.*'") == expected
+    project.sql("create unlogged table never_used (n int)", role="root")
     unlogged = here(project, OF_UNLOGGED)
     project.work("suspend")
     assert exported(shell, "whole/main", OF_UNLOGGED) == unlogged

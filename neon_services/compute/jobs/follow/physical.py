@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import math
 import os
 import time
 from collections.abc import Callable
@@ -67,6 +68,7 @@ class PhysicalFollower(Follower):
         self._must_end_stream = False
         self._is_stalled = False
         self._changed, self._probe_now = asyncio.Condition(), asyncio.Event()
+        self._cutover_asked_at = -math.inf
         self._warnings: list[str] | None = None
 
     def report(self) -> Report:
@@ -145,8 +147,11 @@ class PhysicalFollower(Follower):
 
     async def _pause(self, stream: asyncio.Task[None] | None) -> None:
         if stream is not None:
+            pause_s = _SEARCH_S if self._shutdown.has_seen_checkpoint else _PROBE_S
+            if time.monotonic() < self._cutover_asked_at + _PROBE_S:  # a stopped source no longer tells its settings
+                pause_s = _STOPPED_PROBE_S
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._probe_now.wait(), _SEARCH_S if self._shutdown.has_seen_checkpoint else _PROBE_S)
+                await asyncio.wait_for(self._probe_now.wait(), pause_s)
             self._probe_now.clear()
         if stream is None or stream.done():
             await asyncio.sleep(_STOPPED_PROBE_S if self._shutdown.has_seen_checkpoint else _SEARCH_S)
@@ -332,6 +337,8 @@ class PhysicalFollower(Follower):
 
     async def answer(self, question: str) -> tuple[str, list[str]]:
         if question == "cutover":
+            self._cutover_asked_at = time.monotonic()
+            self._probe_now.set()
             known = self._probe_rounds  # the source may have started since the last round of probes
             await self._wait(lambda: self._probe_rounds > known and not self._obstacle())
             return self._obstacle() or ("" if self._probe_rounds > known else "the source's hosts are being checked"), []

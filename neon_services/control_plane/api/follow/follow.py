@@ -62,7 +62,6 @@ from neon_services.source.consent import judge_source
 
 log = logging.getLogger(__name__)
 
-_OLD_FOLLOWER = "the endpoint of the branch runs an earlier release, which cannot compare rows: restart the endpoint"
 _ONLY_PHYSICAL = "logical replication copies no passwords, builds its own indexes and copies unlogged tables: accept nothing"
 
 Method = Literal["physical", "logical"]
@@ -149,10 +148,10 @@ def _check_login(login: Login) -> None:
         raise Refused(422, "source.sslrootcert must be the text of PEM certificates, or the word system")
 
 
-def _refusal(follow: Follow, report: Report) -> str:
+def _refusal(report: Report) -> str:
     """Return the obstacle to a cutover that waiting will not remove, or ""."""
     if report.comparison is None:
-        return _OLD_FOLLOWER if follow.is_logical else ""
+        return ""
     if report.comparison.different and report.comparison.state != "running":
         tables = ", ".join(report.comparison.different[:5])
         return f"the rows of {tables} differ from the source's: make a fresh copy with `neon-admin verify-source NAME --recopy`"
@@ -189,8 +188,6 @@ class FollowWork:
         report = await services.followers.inspect(state, order)
         facts, timeline = report.facts, str(TimelineId.generate())
         assert facts is not None
-        if facts.exclusions is None and wish.exclude != Exclusions():
-            raise Refused(422, "a compute host runs an earlier release, which can exclude nothing: finish the upgrade first")
         await check_computes(services, state, facts.pg_version, facts.locales, facts.settings)
         libraries = await libraries_to_preload(
             services, state, facts.pg_version, facts.libraries, None if is_logical else wish.accept
@@ -298,8 +295,7 @@ class FollowWork:
             raise Refused(422, "rows are compared only from the end of the first copy until following ends")
         if follow.fresh_copy is not None:
             raise Refused(423, f"a fresh copy is being made, because {follow.fresh_copy.reason}")
-        if (await self._services.followers.ask(project_id, verify=wish)).comparison is None:
-            raise Refused(422, _OLD_FOLLOWER)
+        await self._services.followers.ask(project_id, verify=wish)
         return self.status(project_id)
 
     async def cut_over(self, project_id: str, wish: CutoverBody) -> CutoverResult:
@@ -330,7 +326,7 @@ class FollowWork:
                 if wish.force and follow.is_logical:  # the next question waits for no commit while rows are not compared
                     await services.followers.ask(project_id, "sync")
                 report = await services.followers.ask(project_id, "cutover")
-                obstacle, refusal, warnings = report.obstacle, _refusal(follow, report), list(report.warnings)
+                obstacle, refusal, warnings = report.obstacle, _refusal(report), list(report.warnings)
                 if report.outdated:  # the branch is about to go back to its last verified state
                     raise Refused(423, f"a fresh copy is being made, because {report.outdated}")
         except NodeError as error:
@@ -358,7 +354,7 @@ class FollowWork:
                 report = await services.followers.ask(project_id, "check")
                 if report.outdated:
                     raise Refused(423, f"a fresh copy is being made, because {report.outdated}")
-                warnings, refusal = list(report.warnings), report.obstacle or _refusal(follow, report)
+                warnings, refusal = list(report.warnings), report.obstacle or _refusal(report)
                 if report.comparison is not None and report.comparison.state in ("none", "running", "failed"):
                     warnings.append("the rows have yet to be compared with the source's: keep it writable until they are")
         except NodeError as error:
