@@ -66,7 +66,7 @@ class Tokens:
         return self._sign({"scope": Scope.TIMELINE.value, "tenant_id": tenant, "timeline_id": writes, "reads": reads})
 
     def for_branch(self, project: Project, reads: str, writes: str) -> str | None:
-        """Return the token of a compute that reads a timeline. Below a schema-only or masked copy, it opens only that timeline."""
+        """Return a compute's token. Below a schema-only or masked copy, it opens only the timeline that is read."""
         if project.copied_root(reads) is None:
             return self.for_compute(project.tenant, writes)
         return self.for_timeline(project.tenant, reads, writes)
@@ -85,7 +85,7 @@ class NodeClient:
         self._calls: dict[asyncio.Timeout, str] = {}
 
     def give_up_on(self, addresses: Set[str]) -> None:
-        """Make calls to these ``host:port`` addresses fail at once, also those under way, until the next set replaces this one."""
+        """Make calls to these ``host:port`` addresses fail at once, also those under way, until the next call."""
         self._unreachable = addresses
         for deadline, address in self._calls.items() if addresses else ():
             if address in addresses and not deadline.expired():

@@ -232,7 +232,7 @@ class Observations:
 
     @property
     def has_any_quorum(self) -> bool:
-        """Return whether this control plane reaches a majority of all safekeepers, not counting those that are being removed."""
+        """Return whether this control plane reaches a majority of the safekeepers that are not being removed."""
         members = [i for i, node in self.state.safekeepers.items() if node.scheduling != "draining"]
         return self.has_quorum(members, or_untried=True)
 

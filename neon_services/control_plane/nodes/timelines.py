@@ -177,7 +177,7 @@ class TimelineKeeper:
     # -- positions
 
     async def last_commit(self, state: State, project: Project, timeline_id: str, *, may_wake: bool) -> str:
-        """Return a commit LSN of the timeline that covers every commit that was acknowledged before the call. Raises NodeError."""
+        """Return a commit LSN that covers every commit that was acknowledged before the call. Raises NodeError."""
         if may_wake:
             return await self._committed(state, project, timeline_id)
         if (committed := await self._confirmed(state, project, timeline_id, _CONFIRMED_WITHIN_S)) is None:
