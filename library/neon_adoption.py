@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have the tenants of an inventory known to a control plane as projects."""
+"""Register the tenants of an inventory as projects of a control plane."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have a branch of a project, or have none of this name."""
+"""Create, update or delete a branch of a project."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have a private key on a host, and say whether its certificate is to be signed anew."""
+"""Ensure that a host has a private key, and report whether it needs a new certificate."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have other pageservers take the tenants of one before its host is restarted."""
+"""Drain a pageserver before its host is rebooted."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have a branch answer SQL, or not."""
+"""Create, update or delete the endpoint of a branch."""
 
 from __future__ import annotations
 

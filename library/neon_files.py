@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have several files and directories, with one look at the host."""
+"""Manage several files and directories in one task."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have a machine in the WireGuard network of the cluster."""
+"""Join a machine to the WireGuard network of the cluster."""
 
 from __future__ import annotations
 

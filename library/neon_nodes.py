@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have a control plane know the nodes of its cluster."""
+"""Register the nodes of a cluster with its control plane."""
 
 from __future__ import annotations
 

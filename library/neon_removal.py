@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have a control plane do without nodes."""
+"""Drain nodes and deregister them from a control plane."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have a systemd service run with what it should run with."""
+"""Ensure that a systemd service runs with its current unit, code and configuration."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have a tenant attached to a pageserver."""
+"""Attach a tenant to a pageserver."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have a timeline: on its pageserver, and on every safekeeper of its membership."""
+"""Create a timeline on its pageserver and on its safekeepers."""
 
 from __future__ import annotations
 

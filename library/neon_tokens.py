@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have the keys and tokens of a machine's services in their files."""
+"""Install the keys and tokens of a machine's services."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Have a bucket, and prove that it can be written, read, listed and cleaned with the given keys."""
+"""Create a bucket, and verify that it can be used."""
 
 from __future__ import annotations
 
