@@ -6,6 +6,7 @@ them, so they are encrypted with a key from the compute's specification.
 """
 
 import logging
+from collections.abc import Container
 
 import msgspec
 from cryptography.fernet import Fernet, InvalidToken
@@ -55,6 +56,7 @@ class _Cut(msgspec.Struct):
 
     before: _Options
     after: _Options
+    timeline: str = ""  #: the last one on which the server had the options ``before``
 
 
 async def databases_with_servers(session: Session) -> list[tuple[int, str]]:
@@ -62,28 +64,29 @@ async def databases_with_servers(session: Session) -> list[tuple[int, str]]:
     return await (await session.execute(_DATABASES, (SUPERUSER,))).fetchall()
 
 
-async def disconnect(session: Session, key: str, earlier: str) -> tuple[list[str], str]:
+async def disconnect(session: Session, key: str, earlier: str, timeline: str) -> tuple[list[str], str]:
     """Disconnect the servers of the session's database. Return their names, and what ``reconnect`` needs to undo that.
 
     ``earlier`` is that value from the time when the data were last copied, or "". Without a key, nothing can be undone.
+    The data come from ``timeline``.
     """
     before, cuts = await _read_options(session), _decrypt(key, earlier)
     await session.execute(_CUT_MAPPINGS)
     names = [name for (name,) in await (await session.execute(_CUT_SERVERS, {"to": NOWHERE})).fetchall()]
     after = await _read_options(session)
     still_cut = {oid: cut for oid, cut in cuts.items() if oid in before and before[oid][0] == cut.after[0]}
-    cuts = {oid: _Cut(before[oid], after[oid]) for oid in before} | still_cut
+    cuts = {oid: _Cut(before[oid], after[oid], timeline) for oid in before} | still_cut
     return names, Fernet(key).encrypt(msgspec.json.encode(cuts)).decode() if key and cuts else ""
 
 
-async def reconnect(session: Session, key: str, encrypted: str) -> None:
-    """Restore the options that nobody has changed since ``disconnect``.
+async def reconnect(session: Session, key: str, encrypted: str, timelines: Container[str] | None) -> None:
+    """Restore the options that nobody has changed since ``disconnect``: all of them, or those that ``timelines`` had.
 
     A server that was pointed elsewhere does not get its passwords back, because it would send them there.
     """
     present = await _read_options(session)
     for server, cut in _decrypt(key, encrypted).items():
-        if server in present and present[server][0] == cut.after[0]:
+        if server in present and present[server][0] == cut.after[0] and (timelines is None or cut.timeline in timelines):
             await session.execute("UPDATE pg_foreign_server SET srvoptions = %s WHERE oid = %s", (cut.before[0], server))
             for oid in cut.after.keys() & present[server].keys() - {0}:
                 if present[server][oid] == cut.after[oid]:

@@ -27,6 +27,9 @@ class Ledger(msgspec.Struct, omit_defaults=True):
     unpaused: list[int] = []  #: databases that may still have the source's scheduled jobs
     paused: list[int] | None = None  #: the jobs that a copy has paused; None in data that were never copied
     resumes: bool = False  #: those jobs are to be activated again
+    paused_on: dict[int, str] = {}  #: for each of those jobs, the last timeline on which it was active
+    jobs_ran_on: str = ""  #: the last timeline on which pg_cron has started
+    own_timelines: list[str] = []  #: the jobs that were active on one of these are to be activated again
     sorted_by: str = ""  #: the libraries with whose collations all indexes were found to agree
     disconnected: dict[int, str] = {}  #: for each database's oid, the encrypted options of its foreign servers
 

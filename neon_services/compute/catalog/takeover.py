@@ -84,7 +84,6 @@ async def take_over(
 
     With ``has_arrived`` only the passwords are left to do.
     """
-    is_own = has_arrived or (bool(ledger.timeline) and ledger.timeline in change.own_timelines)
     await session.execute("SET lock_timeout = '100ms'")  # nothing else runs, so a lock is that of a prepared transaction
     try:
         await _take_over(server, session, change)
@@ -93,15 +92,21 @@ async def take_over(
         await session.execute("RESET lock_timeout")
         await _take_over(server, session, change)
     await session.execute("RESET lock_timeout")
-    if is_own:
+    if has_arrived:
         return ledger
     if change.arrival == "move":
-        ledger = await _reconnect(server, session, ledger, copy_key)
+        await _reconnect(server, session, ledger, copy_key, None)
+        ledger = replace(ledger, disconnected={})
         return ledger if ledger.paused is None else replace(ledger, unpaused=[], resumes=True)
-    if change.arrival == "copy":
-        ledger = await _disconnect(server, session, ledger, copy_key)
-    paused = (ledger.paused or []) if change.arrival == "copy" else None
-    return replace(ledger, unpaused=await column(session, "SELECT oid FROM pg_database"), paused=paused, resumes=False)
+    if ledger.timeline not in change.own_timelines:
+        if change.arrival == "copy":
+            ledger = await _disconnect(server, session, ledger, copy_key)
+        paused = (ledger.paused or []) if change.arrival == "copy" else None
+        databases = await column(session, "SELECT oid FROM pg_database")
+        ledger = replace(ledger, unpaused=databases, paused=paused, resumes=False)
+    if change.own_timelines:  # the data may be the branch's own, and come back from a copy
+        await _reconnect(server, session, ledger, copy_key, change.own_timelines)
+    return replace(ledger, own_timelines=change.own_timelines)
 
 
 async def _disconnect(server: Server, session: Session, ledger: Ledger, key: str) -> Ledger:
@@ -113,7 +118,7 @@ async def _disconnect(server: Server, session: Session, ledger: Ledger, key: str
             async with server.inside(session, database) as inside:
                 await _roll_back_blockers(server, session, inside, _SERVER_CATALOGS)
                 async with inside.transaction():  # the ledger is in a shared catalog, so it commits with the servers
-                    names, options = await disconnect(inside, key, ledger.disconnected.get(oid, ""))
+                    names, options = await disconnect(inside, key, ledger.disconnected.get(oid, ""), ledger.timeline)
                     if options:
                         ledger = await write_ledger(inside, replace(ledger, disconnected=ledger.disconnected | {oid: options}))
                 if names:
@@ -121,14 +126,13 @@ async def _disconnect(server: Server, session: Session, ledger: Ledger, key: str
     return ledger
 
 
-async def _reconnect(server: Server, session: Session, ledger: Ledger, key: str) -> Ledger:
+async def _reconnect(server: Server, session: Session, ledger: Ledger, key: str, timelines: list[str] | None) -> None:
     for oid, database in await databases_with_servers(session) if ledger.disconnected else ():
         if oid in ledger.disconnected and NOT_UTF8 not in database:
             async with server.inside(session, database) as inside:
                 await _roll_back_blockers(server, session, inside, _SERVER_CATALOGS)
                 async with inside.transaction():
-                    await reconnect(inside, key, ledger.disconnected[oid])
-    return replace(ledger, disconnected={})
+                    await reconnect(inside, key, ledger.disconnected[oid], timelines)
 
 
 async def _take_over(server: Server, session: Session, change: Change) -> None:
@@ -165,21 +169,26 @@ async def settle_jobs(server: Server, session: Session, ledger: Ledger) -> Ledge
     """
     of_cron = "datname = current_setting('cron.database_name', true)"
     found = await (await session.execute(f"SELECT oid, datname FROM pg_database WHERE {_IS_VALID} AND {of_cron}")).fetchone()
-    if found is None or not (ledger.resumes or found[0] in ledger.unpaused):
+    is_due = ledger.resumes or ledger.own_timelines or ledger.jobs_ran_on != ledger.timeline
+    if found is None or not (is_due or found[0] in ledger.unpaused):
         return ledger
     oid, name = found
     async with server.inside(session, name) as inside:
         if has_jobs := await exists(inside, _CRON_JOBS):
             await _roll_back_blockers(server, session, inside, ("cron.job",))
         async with inside.transaction():  # the ledger is in a shared catalog, so it commits with the jobs
-            if ledger.resumes:
-                if has_jobs:
-                    await inside.execute("UPDATE cron.job SET active = true WHERE jobid = ANY(%s::int8[])", (ledger.paused,))
-                return await write_ledger(inside, replace(ledger, paused=None, resumes=False))
-            jobs = await column(inside, "UPDATE cron.job SET active = false WHERE active RETURNING jobid") if has_jobs else []
-            paused = None if ledger.paused is None else sorted({*ledger.paused, *jobs})
-            unpaused = [other for other in ledger.unpaused if other != oid]
-            return await write_ledger(inside, replace(ledger, paused=paused, unpaused=unpaused))
+            paused_on = dict.fromkeys(ledger.paused or (), "") | ledger.paused_on
+            if has_jobs and oid in ledger.unpaused:
+                jobs = await column(inside, "UPDATE cron.job SET active = false WHERE active RETURNING jobid")
+                paused_on |= dict.fromkeys(jobs, ledger.jobs_ran_on)
+            resumed = [job for job, timeline in paused_on.items() if ledger.resumes or timeline in ledger.own_timelines]
+            if has_jobs and resumed:
+                await inside.execute("UPDATE cron.job SET active = true WHERE jobid = ANY(%s::int8[])", (resumed,))
+            paused_on = {job: timeline for job, timeline in paused_on.items() if job not in resumed}
+            is_copy = ledger.paused is not None and not ledger.resumes
+            ledger = replace(ledger, paused=sorted(paused_on) if is_copy else None, paused_on=paused_on if is_copy else {})
+            ledger = replace(ledger, unpaused=[other for other in ledger.unpaused if other != oid], resumes=False)
+            return await write_ledger(inside, replace(ledger, jobs_ran_on=ledger.timeline, own_timelines=[]))
 
 
 async def _roll_back_blockers(

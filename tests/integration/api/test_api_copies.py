@@ -156,6 +156,36 @@ def test_only_the_branch_itself_reaches_its_foreign_servers(new_project, role):
     assert outside.password() not in str(sql("select umoptions from pg_user_mappings")), "it would go to another host"
 
 
+def test_a_child_gets_its_own_jobs_and_servers_back_from_a_copy_but_not_those_of_its_parent(new_project):
+    project = new_project(settings={"preload_libraries": {"enabled_libraries": ["pg_cron"]}})
+
+    def add(name, branch):
+        server = f"create server {name} foreign data wrapper postgres_fdw options (host '{name}.invalid')"
+        project.sql(server, f"select cron.schedule('{name}', '0 3 1 1 *', 'select 1')", branch=branch)
+
+    def in_use(branch):
+        servers = "select srvname from pg_foreign_server where srvoptions = array['host=' || srvname || '.invalid']"
+        return project.sql(ACTIVE_JOBS, branch=branch), project.sql(servers, branch=branch)
+
+    project.sql("create extension pg_cron", "create extension postgres_fdw")
+    add("parents", project.main)
+    child = project.make_branch("child")
+    add("own", child)
+    preview = restore_snapshot(project, project.api("POST", f"{project.of(child)}/snapshot")["snapshot"]["id"])
+    project.add_endpoint(preview)
+    assert in_use(preview) == ([], [])
+    project.api("POST", f"{project.of(preview)}/finalize_restore")
+    assert in_use(preview) == ([("own",)], [("own",)])
+
+    grandchild = project.make_branch("grandchild", parent_id=preview)
+    add("grandchilds", grandchild)
+    project.restore(preview, grandchild)
+    assert in_use(preview) == ([("own",)], [("own",)])
+    project.sql("update cron.job set active = false", role="root", branch=preview)
+    project.restore(preview, source_timestamp=now())
+    assert in_use(preview) == ([], [("own",)]), "a job that was switched off since stays so"
+
+
 @pytest.mark.parametrize("way", ["restore", "snapshot"])
 def test_the_time_before_the_first_start_keeps_its_role_and_database(whole, way):
     project = ApiProject(whole)
