@@ -162,6 +162,7 @@ class Survey(Struct, frozen=True):
 
     unlogged: list[_Word] = []
     mismatches: list[_Text] = []  #: collations that have another version on the compute hosts
+    libraries: list[_Word] = []  #: that a followed source preloads by now
 
 
 class Verify(Struct, frozen=True, forbid_unknown_fields=True):

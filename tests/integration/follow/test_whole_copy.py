@@ -5,6 +5,7 @@ The oracle is the source's own answer to the same query.
 
 import json
 import subprocess
+import urllib.error
 
 import psycopg
 import pytest
@@ -14,7 +15,7 @@ from neon_services.protocols.follow import SOURCE_GRANT
 from tests.harness.waiting import wait_until
 from tests.support.backup_support import admin_shell
 from tests.support.compute_fixture import Database
-from tests.support.follow_support import PASSWORD, Follows, Refusal
+from tests.support.follow_support import PASSWORD, Follows, Refusal, refusal_of
 from tests.support.masking_support import KEEP_THE_REST, CopyFailed, ask_storage, copy, left_out, rule
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -259,6 +260,40 @@ def test_jobs_go_on_and_a_library_that_cannot_be_loaded_is_refused(sources, foll
     project.cut_over()
     assert project.sql("select cron.schedule('0 0 2 1 *', 'select 2')", database="postgres") == [(2,)]
     assert project.sql("show cron.database_name") == [("postgres",)]
+
+
+def test_a_cutover_refuses_a_library_that_the_source_has_got_since(sources, follow):
+    source = sources.primary()
+    project = follow(source)
+    source.sql("alter system set session_preload_libraries = auto_explain, passwordcheck", "select pg_reload_conf()")
+
+    def refusal():
+        try:
+            project.api("POST", f"{project.path}/cutover", {"dry_run": True})
+        except urllib.error.HTTPError as error:
+            return refusal_of(error)[1]
+        return ""
+
+    assert "preloads auto_explain, passwordcheck" in wait_until(refusal, "the refusal")
+    project.api(
+        "PATCH", project.path, {"project": {"settings": {"preload_libraries": {"enabled_libraries": ["auto_explain"]}}}}
+    )
+    assert "preloads passwordcheck," in refusal()
+    project.api("PATCH", f"{project.path}/follow", {"accept": {"drop_library": ["passwordcheck"]}})
+    assert refusal() == ""
+
+
+def test_a_logical_cutover_names_the_jobs_that_it_pauses(sources, follow):
+    source = sources.primary(wal_level="logical", shared_preload_libraries="pg_cron", **{"cron.database_name": "shop"})
+    source.sql(
+        "create extension pg_cron",
+        *(f"select cron.schedule('{name}', '0 0 1 1 *', 'select 1')" for name in ("invoices", "switched off")),
+        "update cron.job set active = false where jobname = 'switched off'",
+        "alter role mover superuser",
+    )
+    project = follow(source, method="logical")
+    (warning,) = (text for text in project.cut_over(dry_run=True)["warnings"] if "jobs" in text)
+    assert "invoices" in warning and "switched off" not in warning
 
 
 def test_roles_are_not_admitted_on_a_guess(source, follow):

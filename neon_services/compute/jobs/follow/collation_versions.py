@@ -9,6 +9,8 @@ from pathlib import Path
 
 from neon_services.protocols.follow import Collation, Survey
 from neon_services.source.databases import read_databases
+from neon_services.source.sessions import connect
+from neon_services.source.settings import read_libraries
 
 
 @cache
@@ -53,9 +55,10 @@ def mismatches(postgres: Path, collations: Iterable[Collation]) -> list[str]:
 
 
 async def survey(postgres: Path, login: Mapping[str, str]) -> Survey:
-    """Find a source's unlogged tables and collation mismatches.
+    """Find a source's unlogged tables, collation mismatches and preloaded libraries.
 
     The source still takes writes, so empty unlogged tables count too. Raises SourceError.
     """
     unlogged, collations = await read_databases(login, with_empty=True)
-    return Survey(unlogged, mismatches(postgres, collations))
+    async with connect(login) as session:
+        return Survey(unlogged, mismatches(postgres, collations), await read_libraries(session))

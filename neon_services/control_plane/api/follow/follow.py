@@ -31,6 +31,7 @@ from neon_services.control_plane.nodes.followers import seal_login
 from neon_services.control_plane.reconcile.following import how_to_release, status_of
 from neon_services.control_plane.reconcile.fresh_copies import FreshCopyWork
 from neon_services.control_plane.state.catalogs import catalog_of
+from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES
 from neon_services.control_plane.state.drafts import make_draft
 from neon_services.control_plane.state.fresh_copies import remove_copy_branch
 from neon_services.control_plane.state.history import replace_timeline
@@ -58,7 +59,7 @@ from neon_services.protocols.follow import (
     Verify,
     default_sslmode,
 )
-from neon_services.source.consent import judge_source
+from neon_services.source.consent import judge_source, unnamed
 
 log = logging.getLogger(__name__)
 
@@ -281,7 +282,7 @@ class FollowWork:
                     sorted({*had.allow_login, *more.allow_login}),
                     sorted({*had.discard_unlogged, *more.discard_unlogged}),
                     had.rebuild_indexes or more.rebuild_indexes,
-                    had.drop_library,
+                    sorted({*had.drop_library, *more.drop_library}),
                 )
 
         await self._services.change(project_id, f"change the source of {project_id}", update)
@@ -377,11 +378,17 @@ class FollowWork:
     async def _judge(self, project_id: str, project: Project) -> tuple[str, list[str]]:
         """Return what a physical cutover would lose without the operator's consent, and the warnings."""
         follow = latest(self._services, project_id, _follow_of(project))
-        survey = follow.survey or Survey()
+        survey, consent = follow.survey or Survey(), follow.consent or Consent()
+        loaded = {*DEFAULT_LIBRARIES, *(project.preload.libraries if project.preload else ())}
+        lacking = ", ".join(name for name in unnamed(survey.libraries, consent.drop_library) if name not in loaded)
         if not follow.is_logical:  # the follower's last look at the source may be minutes old
             stored = await self._services.timelines.unlogged(self._services.log.state, project, follow.timeline)
             survey = Survey(sorted({*survey.unlogged, *stored}), survey.mismatches)
-        lost, warnings = judge_source(follow.logins, survey, follow.consent or Consent())
+        lost, warnings = judge_source(follow.logins, survey, consent)
+        if lacking and not lost:
+            lost = (
+                f"the source preloads {lacking}, unlike the project: add each to its preload_libraries, or pass --drop-library"
+            )
         return lost and f"{lost}. `neon-admin source {project.name}` takes these options", warnings
 
     async def _switch(

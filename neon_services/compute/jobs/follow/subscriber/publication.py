@@ -14,6 +14,7 @@ from neon_services.compute.jobs.follow.subscriber.scope import excluded_names, r
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import parse_lsn
 from neon_services.protocols.follow import TEXT_MAX, Exclusions
+from neon_services.source.consent import unnamed
 from neon_services.source.sessions import Session, column, rows
 
 #: The user's relations, without those of extensions and those that ``Scope.apply`` has excluded.
@@ -107,6 +108,11 @@ _WARNINGS = {
         "SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database()"
     ),
 }
+_COPIES_JOBS = """
+SELECT true FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace JOIN pg_extension ON extname = 'pg_cron'
+WHERE (nspname, relname) = ('cron', 'job') AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+"""
+_PAUSED = "these pg_cron jobs will be paused, so activate them with cron.alter_job after the cutover"
 #: Each gives objects, with a query that fails where a worker of the subscription would. Those have an empty search_path.
 _PROBES = {
     "has no key and a column that cannot be compared, so its updates cannot be applied: give it a primary key": f"""
@@ -237,6 +243,8 @@ async def left_out(session: Session, exclusions: Exclusions, publication: str = 
     scope = await read_scope(session, exclusions)
     await scope.apply(session)
     found = {text: sorted(await column(session, query)) for text, query in _WARNINGS.items()}
+    if unnamed(["pg_cron"], exclusions.extensions) and await column(session, _COPIES_JOBS):
+        found[_PAUSED] = sorted(await column(session, "SELECT coalesce(jobname::text, jobid::text) FROM cron.job WHERE active"))
     warnings = [*await excluded_names(session, exclusions), *scope.warnings(), *await roles.not_copied(session)]
     return [text[:TEXT_MAX] for text in (*warnings, *(f"{text}: {some(names)}" for text, names in found.items() if names))]
 
