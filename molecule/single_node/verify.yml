@@ -88,6 +88,7 @@
         - support/redo_verification.py
         - support/redo_workload.sql
         - support/redo_workload_locks.sql
+        - support/wal_end.py
         - unit/__init__.py
         - unit/wal/__init__.py
         - unit/wal/stock_postgres.py
