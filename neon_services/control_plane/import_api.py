@@ -165,7 +165,10 @@ class ImportApi:
         return {}
 
     async def verified_end(self, timeline: str, _: object) -> dict[str, str]:
-        """Return the LSN at which an export of a logical follower has a state of the source, or "" for any other timeline."""
+        """Return the last LSN at which a logical follower's data equal a state of its source, or "" for any other timeline.
+
+        An export reads at that LSN, because later WAL may hold only a part of what the source has done since.
+        """
         for project_id, project in (await self._services.log.read()).peek():
             if (follow := project.follow) and follow.is_logical and follow.timeline == timeline and not follow.ended_at:
                 await catch_up(self._services, project_id, follow.branch, waits=True)

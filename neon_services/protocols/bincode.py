@@ -21,7 +21,7 @@ class Cursor:
         self._at = 0
 
     def take(self, count: int) -> memoryview:
-        """The next bytes."""
+        """Return the next ``count`` bytes, and advance past them. Raises ProtocolViolation if fewer are left."""
         end = self._at + count
         if end > len(self._data):
             raise ProtocolViolation(f"{self._what} is truncated: {count} bytes at {self._at} of {len(self._data)}")
@@ -30,14 +30,14 @@ class Cursor:
         return view
 
     def take_count(self, item_bytes: int) -> int:
-        """A u64 number of items that take at least so many bytes each: never more than can follow."""
+        """Read the length of a list. Raise ProtocolViolation if that many items of ``item_bytes`` cannot follow."""
         count = int.from_bytes(self.take(8), "big")
         if count * item_bytes > len(self._data) - self._at:
             raise ProtocolViolation(f"{self._what} claims {count} items with {len(self._data) - self._at} bytes left")
         return count
 
     def fail(self, text: str) -> ProtocolViolation:
-        """The error for a value that makes no sense."""
+        """Return the error for an invalid value, with the message's name and the cursor's position."""
         return ProtocolViolation(f"{self._what}: {text} before byte {self._at}")
 
     def finish(self) -> None:
@@ -55,7 +55,7 @@ class Layout(Protocol):
         """Append the value. A value of another type or out of range is the caller's mistake: struct.error, TypeError."""
 
     def take(self, cursor: Cursor) -> Any:
-        """Read the value."""
+        """Decode one value of this layout at the cursor, and advance the cursor past it."""
 
 
 class Fixed:

@@ -329,7 +329,10 @@ def _pageservers_for(seen: Observations, project: Project, readers: Collection[s
 
 
 def judge_tenant(seen: Observations, project: Project, readers: Collection[str]) -> Move[int] | Wait | None:
-    """``readers``: the hosts on which its endpoints run and stay."""
+    """Decide whether a project's tenant moves to another pageserver. Return the move, the reason to wait, or None to stay.
+
+    ``readers`` are the compute hosts that run the project's endpoints and will keep them.
+    """
     if project.pageserver not in seen.pageservers:
         return None
     members = witnesses_of(project)

@@ -155,7 +155,10 @@ class Following(Collector):
         return None
 
     async def _has_copy_branch(self, work: FreshCopyWork) -> bool:
-        """Return whether the branches are as the follower's next order needs them."""
+        """Create the branch that receives a fresh copy, or remove it if following has ended.
+
+        Return True once the branch is ready or gone, so that the follower can get its next order.
+        """
         project, follow = work.project, work.follow
         branch = project.branches.get(follow.subscriber)
         if not project.is_following:

@@ -467,7 +467,7 @@ class Project(_Part):
         return {branch_id: branch.filling for branch_id, branch in self.branches.items() if branch.filling}
 
     def end_filling(self, branch_id: str, error: str = "", status: int = 0) -> None:
-        """End a copy in a draft, with the operations that wait for it."""
+        """Record that the data of a schema-only or masked branch are copied or have failed, and finish its operations."""
         filling, self.branches[branch_id].filling = self.branches[branch_id].filling, None
         if filling is not None and filling.refreshes in self.branches:
             self.branches[filling.refreshes].refresh_error = error

@@ -25,7 +25,11 @@ def _omitted_children(targets: list[Target], past: Past, pages: Pages, names: li
 async def add_run(
     plan: Plan, sink: Script | Live, run: int, sides: tuple[Past, Past], pages: Pages, progress: Progress
 ) -> list[Difference]:
-    """Add a run to the plan, and return its differences. Those that are left out have been measured. Raises Objection."""
+    """Compare the tables before and after a run of consecutive transactions, and give ``sink`` the rows to undo.
+
+    Return each table's difference. A table that cannot be undone is only counted, and the plan records why it is left out.
+    Raises Objection.
+    """
     names = plan.order.tables
     renamed = {one.oid for one in plan.present.tables if names and one.is_among(names)}
     names = names + [one.label for one in sides[1].tables if one.oid in renamed and not one.is_among(names)]
