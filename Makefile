@@ -136,8 +136,8 @@ test-major: lab-check venv ## Owner, API, restart and library tests on any Postg
 test-differential:
 	@tools/part "differential" $(MAKE) --no-print-directory differential SEED=$(NEON_SEED) SHRINK=0
 
-shard: lab-check packages venv ext ## Shards of the remaining tests, or parts of them: SHARD="name ...", or what CI runs for this commit
-	@tools/part --run python -m tests.harness.shards $(SHARD) $(if $(BESIDE),--beside "$(BESIDE)")
+shard: $(UNLESS_LISTING) ## Shards of the remaining tests, or parts of them: SHARD="name ...", or what CI runs for this commit
+	@$(if $(ONLY_LIST),,tools/part --run) python -m tests.harness.shards $(SHARD) $(if $(BESIDE),--beside "$(BESIDE)") $(if $(ONLY_LIST),--list)
 
 shards: venv ## List the shards, and what CI runs for this commit
 	@python -m tests.harness.shards --list

@@ -11,6 +11,7 @@ __firewall_other_services: "{{ __firewall_ports | reject('in', __firewall_endpoi
 __firewall_proxies: "{{ cluster_topology.proxies | selectattr('name', 'in', cluster_machine.instances) }}"
 __firewall_proxy_ports: >-
   {{ __firewall_proxies | map(attribute='pg_port') + __firewall_proxies | map(attribute='https_port')
-     + __firewall_proxies | map(attribute='name') | map('extract', hostvars) | map(attribute='proxy_http_port', default=7001) }}
+     + __firewall_proxies | map(attribute='name') | map('extract', hostvars)
+       | map(attribute='proxy_http_port', default=cluster_defaults.proxy_http_port) }}
 __firewall_resolved: "{{ __cluster_seen.resolved | default({}) }}"
 __firewall_client_networks: "{{ firewall_client_networks | neon_list }}"

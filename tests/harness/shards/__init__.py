@@ -31,7 +31,7 @@ class Part:
 
     @property
     def runs_services(self) -> bool:
-        """Whether it starts the services with the Python that runs it. Hosts and images have Debian's anyway."""
+        """Whether the gate runs it on Debian's Python. Hosts and images have that anyway, and some clients need a newer one."""
         return bool(re.search(r"tests/integration|tests\.(partitions|oracles\.(aging|history|differential))", self.command))
 
     @property
@@ -107,7 +107,9 @@ _DIFFERS_BY_MAJOR = "postgres_ext/ ground/postgres_majors.py wal/ compute/catalo
 _OTHER_MAJORS = f"{_DIFFERS_BY_MAJOR} tests/harness/majors.py tests/postgres_"
 _PAGES = "postgres_ext/ neon_native/ wal/ pageserver/ingest/ pageserver/read/ pageserver/layers/ pageserver/compaction/"
 #: What all tests depend on.
-_COMMON = "tests/support/ tests/conftest.py tests/integration/conftest.py requirements.lock"
+_COMMON = "tests/support/ tests/conftest.py tests/integration/conftest.py requirements.lock " + " ".join(
+    f"tests/harness/{name}.py" for name in ("credentials", "ports", "seeds", "waiting")
+)
 _DEPLOYMENT = "site.yml roles/ library/ module_utils/ *_plugins/ plugins/ playbooks/ inventory/ ansible.cfg"
 _GUARDS = "CLUSTER_SEQUENCE='[destroy, create, prepare, converge, idempotence, verify, destroy]'"
 _GROWTH = "CLUSTER_SEQUENCE='[destroy, create, check, converge, side_effect, destroy]'"

@@ -56,7 +56,7 @@ def main() -> int:
             parts = choice.for_ci(paths)
             explain("the changes since the last release call for", paths, parts)
     except subprocess.CalledProcessError:
-        parser.error("git could not list the changes, for the reason above. A shallow clone needs git fetch --unshallow")
+        parser.error("git could not list the changes. Check the commit, or run git fetch --unshallow in a shallow clone")
     print(f"to run, about {sum(part.cost for part in parts)} minutes of one core:", *(part.name for part in parts), flush=True)
     return 0 if arguments.list else run(parts, arguments.beside)
 

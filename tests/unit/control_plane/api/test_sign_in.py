@@ -1,4 +1,4 @@
-"""Sign-in against a provider that can misbehave. tests/console/test_sign_in.py has a real one, and real clients."""
+"""Sign-in against a provider that can misbehave. tests/clients/test_sign_in.py has a real one, and real clients."""
 
 import json
 import time
