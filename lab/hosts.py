@@ -1,4 +1,4 @@
-"""One host: created, powered on and off, destroyed.
+"""Creates, powers on, powers off and destroys one host of the lab.
 
 Invariant: ``host.json`` is written last when a host is created and everything of a host is below its directory, in its cgroup
 or in its network namespace; so a host that was left half made or half destroyed is found and cleaned from these alone.

@@ -1,4 +1,4 @@
-"""Where a host would hold the proxies' floating address, and what keeps it from that. Pure."""
+"""Finds the interface on which a host would hold the proxies' floating address, and any obstacle. It does no I/O."""
 
 import ipaddress
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Whether the other safekeepers can do without one, asked of themselves.
+"""Asks the other safekeepers whether the quorum holds without one of them.
 
 Invariant: a safekeeper is stopped only while the others that vote on its timelines have a quorum that answers, and has on disk
 what was committed when we began to ask. So a restart interrupts no commit, and the first one that does not come back keeps the

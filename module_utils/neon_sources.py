@@ -1,4 +1,4 @@
-"""Which source files decide what a program of this project does.
+"""Finds the source files that a program of this project imports, and so depends on.
 
 Invariant: the digest of a program changes with every file that it can import, with the C sources of every library that it can
 load, and with nothing else of this project. So a new release is a reason to restart those services whose digest it changes.

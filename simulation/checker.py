@@ -1,4 +1,4 @@
-"""What must hold at every step, whatever is lost, late, doubled or dead. The checker sees the whole world and changes nothing.
+"""Checks the invariants after every step, whichever fault has happened. The checker sees the whole world and changes nothing.
 
 The committed log is one byte string that only grows: whatever any leader reports as committed, and whatever any safekeeper
 believes to be committed, must be a prefix of it or extend it. What a safekeeper says to be flushed must be on its disk so that

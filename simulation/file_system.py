@@ -1,4 +1,4 @@
-"""What a file system of the simulation keeps of the system calls when the power goes: files, directories, and the faults.
+"""The simulated file system, which decides what survives a power loss, and injects faults into system calls.
 
 The model, harsher than any one file system:
 

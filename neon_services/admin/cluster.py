@@ -36,9 +36,9 @@ class Timeline:
     id: str
     branch: str = ""
     safekeepers: list[int] = field(default_factory=list)  #: empty without a control plane
-    changing: bool = False  #: it is being created, or moved to other safekeepers
+    changing: bool = False  #: the timeline is being created, or moved to other safekeepers
     branch_id: str = ""
-    default: bool = False  #: it is that of its project's default branch
+    default: bool = False  #: the timeline belongs to its project's default branch
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class Tenant:
     attached: bool = True
     former_pageservers: list[int] = field(default_factory=list)
     deleted: bool = False
-    compute_hosts: list[str] = field(default_factory=list)  #: of its endpoints
+    compute_hosts: list[str] = field(default_factory=list)  #: the hosts of the tenant's endpoints
 
     def __str__(self) -> str:
         return self.name or self.id

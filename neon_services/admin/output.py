@@ -1,4 +1,4 @@
-"""What a command has to say, as text for a terminal or as JSON."""
+"""Formats a command's result as text for a terminal, or as JSON."""
 
 import json
 from dataclasses import dataclass, field

@@ -1,4 +1,4 @@
-"""When the compute was last used: what scale-to-zero decides by.
+"""Finds out when the compute was last used, which decides when it is suspended.
 
 Counted as use: client sessions that run something (then it is now) or did so last, sessions opened since the last look however
 short they were, replication other than walproposer's, enabled logical subscriptions' workers, pg_cron's jobs, autovacuum.
@@ -69,13 +69,14 @@ class ActivityWatch:
         self._wanted = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
         self._own_sessions = 0  # that the statistics have yet to count
-        self.figures: dict[str, int] = {}  #: of the last look
-        self.has_waiting_commits = False  #: likewise
-        self.reasons: set[str] = set()  #: likewise; see protocols/keep_awake.py
-        self.schedulers: list[list[str]] = []  #: likewise: each extension whose worker serves a database, and its name
+        self.figures: dict[str, int] = {}  #: the figures from the last query of Postgres
+        self.has_waiting_commits = False  #: whether commits were waiting at that query
+        self.reasons: set[str] = set()  #: why that query found that the compute must stay awake; see protocols/keep_awake.py
+        #: From that query: each extension whose worker serves a database, and that database.
+        self.schedulers: list[list[str]] = []
         self._sealed_until = 0.0
         self._is_sealed_and_quiet = False
-        self.query_number: int | None = None  #: of the look that Postgres has not answered yet
+        self.query_number: int | None = None  #: the number of the query that Postgres has not answered yet
 
     async def connect_unnoticed(self, server: Server, database: str) -> Session:
         """Open a session that does not postpone the suspension."""

@@ -46,7 +46,7 @@ class Server:
     socket_directory: str
     port: int
     major: int = 0
-    superuser: str = SUPERUSER  #: another one only in data of an outside Postgres that no compute has written to
+    superuser: str = SUPERUSER  #: the name differs only in imported data that no compute has written to yet
 
     async def connect(self, database: str = "postgres") -> Session:
         """Open a superuser session in autocommit mode."""

@@ -63,19 +63,19 @@ class ComputeSpec:
     databases: tuple[Database, ...]
     skip_pg_catalog_updates: bool
     delta_operations: tuple[DeltaOperation, ...] = ()
-    catalog_changes: tuple[Change, ...] = ()  #: ours; applied also with ``skip_pg_catalog_updates``
+    catalog_changes: tuple[Change, ...] = ()  #: not in Neon; applied also with ``skip_pg_catalog_updates``
     is_replica: bool = False
-    is_standby: bool = False  #: ours; a replica that serves no client, and waits to hand its cache to a primary
-    static_lsn: Lsn | None = None  #: it shows the timeline as of this LSN
-    verifiers: dict[str, str] | None = None  #: ours; with ``static_lsn``, those that count instead of the stored ones
-    upgrade: Target | None = None  #: ours; for ``--upgrade-pgbin``
-    copy: CopyOrder | None = None  #: ours; do not serve, but fill the timeline
-    follow: bool = False  #: ours; run no Postgres, but take the orders of protocols/follow.py
-    keep_sessions: bool = False  #: ours; a planned stop drains the sessions first
-    copy_key: str = ""  #: ours; it encrypts the options of disconnected foreign servers
-    memory_limit_mb: int = 0  #: ours; the limit near which the library cancels the largest query
-    history: Order | None = None  #: ours; do not serve, but answer this
-    memory_mb: int = 0  #: ours; the memory of the endpoint's size, where nothing limits it
+    is_standby: bool = False  #: not in Neon; a replica that serves no client, and waits to hand its cache to a primary
+    static_lsn: Lsn | None = None  #: the compute shows the timeline as of this LSN
+    verifiers: dict[str, str] | None = None  #: not in Neon; with ``static_lsn``, these verifiers replace the stored ones
+    upgrade: Target | None = None  #: not in Neon; the target for ``--upgrade-pgbin``
+    copy: CopyOrder | None = None  #: not in Neon; the compute serves no client, but fills the timeline
+    follow: bool = False  #: not in Neon; the compute runs no Postgres, but takes the orders of protocols/follow.py
+    keep_sessions: bool = False  #: not in Neon; a planned stop drains the sessions first
+    copy_key: str = ""  #: not in Neon; the key that encrypts the options of disconnected foreign servers
+    memory_limit_mb: int = 0  #: not in Neon; near this limit, the library cancels the largest query
+    history: Order | None = None  #: not in Neon; the compute serves no client, but carries out this order
+    memory_mb: int = 0  #: not in Neon; the memory of the endpoint's size, where nothing limits it
 
     @property
     def is_read_only(self) -> bool:

@@ -21,7 +21,7 @@ class StartTimes:
     config_ms: int = 0
     total_startup_ms: int = 0
     started_s: float = field(default_factory=time.monotonic)
-    adopted: bool = False  #: it runs on parked files
+    adopted: bool = False  #: the compute has started with the parked files of its earlier run
 
     def describe(self) -> dict[str, int]:
         """Return the times in upstream Neon's fields. Those of steps that do not exist here are 0."""

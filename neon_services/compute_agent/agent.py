@@ -35,7 +35,7 @@ from neon_services.protocols.usage import METERS_PER_PAGE, Disk, HostUsage, LogP
 log = logging.getLogger(__name__)
 
 PAST_MAX = 4  #: computes at fixed LSNs of one project
-PAST_PORTS_MAX = 1000  #: each leaves a port that rests for an hour, and endpoints need the others
+PAST_PORTS_MAX = 1000  #: the port of a compute of the past rests for an hour after use, and endpoints need the other ports
 _PAST_IN_USE_S = 3.0
 _STATUS_OF_FAILURE: dict[str, int] = {ErrorCode.REPLICA_NEEDS_PRIMARY: 424, ErrorCode.POSTGRES_CANNOT_START: 422}
 _START_BYTES = 64 << 20  # of the disk, for a data directory with its first segments of WAL

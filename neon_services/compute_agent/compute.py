@@ -112,9 +112,9 @@ class Compute:
         self._error_code = ""  # of a start that has failed
         #: Of the catalog changes in its specification, as of its last answer.
         self.outcomes: dict[str, Outcome] | None = None
-        self.figures: dict[str, float] = {}  #: of its last answer
-        self.stale_indexes = ""  #: likewise
-        self.kept_awake_by: tuple[str, ...] = ()  #: likewise
+        self.figures: dict[str, float] = {}  #: the figures from compute_ctl's last answer
+        self.stale_indexes = ""  #: the report on stale indexes from that answer
+        self.kept_awake_by: tuple[str, ...] = ()  #: the reasons to stay awake from that answer
         self.advanced_at = 0.0  #: when its start or stop last reported progress
         self._trouble: Problem | None = None  # that compute_ctl has reported
         self.on_difference: Callable[[str], None] = lambda _: None  #: between one of its pages and the pageserver's

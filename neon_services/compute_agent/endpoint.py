@@ -65,15 +65,15 @@ class _Failure:
 class _State(Enum):
     """An endpoint's state as the holder of its lock sees it. A start is over before the lock is released."""
 
-    SUSPENDED = auto()  #: it has no compute
-    SERVING = auto()  #: its compute accepts connections
-    ENDING = auto()  #: its compute has failed or was asked to stop, and has not been cleared away yet
+    SUSPENDED = auto()  #: the endpoint has no compute
+    SERVING = auto()  #: the compute accepts connections
+    ENDING = auto()  #: the compute has failed or was asked to stop, and has not been cleared away yet
 
 
 class _Change(Enum):
     """The effect of a request on a serving compute."""
 
-    REFUSE = auto()  #: it was made before a failover, and would revert that
+    REFUSE = auto()  #: the request was made before a failover, and would revert it
     PROMOTE = auto()  #: the standby becomes the primary
     RESTART = auto()  #: a running Postgres cannot take the configuration
     IGNORE = auto()  #: the compute has a newer configuration

@@ -1,4 +1,4 @@
-"""What the Postgres of this host has, and whether it starts with given settings.
+"""Finds out what the Postgres of this host has installed, and whether it starts with given settings.
 
 Settings are tried on a scratch cluster that has no client's data, so a refusal disturbs no endpoint. The control plane lets
 through only settings that name no command or file.

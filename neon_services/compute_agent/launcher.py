@@ -1,4 +1,4 @@
-"""How a compute_ctl is started: the one interface, and its plain form, a process that ends with the agent."""
+"""The interface for starting a compute_ctl, and its simplest implementation: a process that ends with the agent."""
 
 import os
 import shutil

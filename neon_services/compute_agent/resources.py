@@ -13,7 +13,7 @@ from pathlib import Path
 class Resources:
     """An endpoint's CPU time and memory. A field is None if it is unknown."""
 
-    cpu_s: float | None = None  #: since the start
+    cpu_s: float | None = None  #: the CPU time since the compute's start
     memory_bytes: int | None = None
 
 

@@ -1,4 +1,4 @@
-"""What keeps an endpoint from its neighbours: a Postgres superuser runs any program as the user of that Postgres.
+"""Isolates an endpoint from its neighbours, because a Postgres superuser can run any program as that Postgres's user.
 
 Invariants: every process of an endpoint's user is in the endpoint's control group, and has no capability. The only disk that it
 can write to is the endpoint's directory; its shared memory goes with its last process. So when the group is empty, whoever gets

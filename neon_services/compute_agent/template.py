@@ -40,7 +40,7 @@ _KILL_TIMEOUT_S = 1.0
 class Start:
     """The request to start one compute_ctl."""
 
-    directory: str  #: named as the endpoint
+    directory: str  #: the directory has the endpoint's name
     postgres: str
     arguments: list[str]
     environment: dict[str, str]

@@ -180,9 +180,9 @@ class HostSettings:
     pg_distrib_dir: Path
     tls: bool = False
     machine: Machine = field(default_factory=Machine.this)
-    units: float = 0  #: that it guarantees in all
+    units: float = 0  #: the compute units that the host guarantees to all endpoints together
     warm_wake: bool = False
-    cache_limit_mb: int = 0  #: of each endpoint
+    cache_limit_mb: int = 0  #: the limit of each endpoint's cache
     limits_memory: bool = False
 
 
@@ -195,9 +195,10 @@ class EndpointFile:
 
     wanted: Wanted
     first_port: int
-    reserved_units: float = 0  #: of its minimum, while it runs
-    start_settings: dict[str, str] = field(default_factory=dict)  #: those that its size gave it at its start
-    release: str = ""  #: of the agent that started it
+    reserved_units: float = 0  #: the endpoint's minimum size, which is reserved while it runs
+    #: The settings that were derived from the endpoint's size at its start.
+    start_settings: dict[str, str] = field(default_factory=dict)
+    release: str = ""  #: the release of the agent that started the compute
 
     def text(self, host: HostSettings, directory: Path) -> str:
         """Return compute_ctl's configuration with this host's settings.

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from neon_services.ground.errors import NeonError
 
-POOLER_OFFSET = 2  #: its port, from that of its endpoint's Postgres; roles/firewall has it, too
+POOLER_OFFSET = 2  #: the pooler's port is this much above that of its Postgres; roles/firewall has the same number
 OLDEST = (1, 24)  #: 1.21 brought prepared statements, and this one KILL_CLIENT
 
 

@@ -1,1 +1,1 @@
-"""Who serves what: projects, branches and endpoints, and the nodes that carry them."""
+"""The control plane, which decides which nodes serve each project, branch and endpoint."""

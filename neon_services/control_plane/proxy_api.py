@@ -1,4 +1,4 @@
-"""What proxies ask (Neon's names): who may connect to an endpoint, and where it is, woken if it sleeps."""
+"""The routes, with Neon's names, at which proxies ask who may connect to an endpoint, and have it woken."""
 
 import hashlib
 import logging

@@ -93,7 +93,8 @@ class Claims:
     tenant_id: TenantId | None = None
     compute_host: str | None = None
     timeline_id: TimelineId | None = None  #: the only one whose WAL the owner may write; None: of all that the scope opens
-    reads: TimelineId | None = None  #: with the scope ``timeline``, the only one that the owner may read; None: none
+    #: With the scope ``timeline``, the only timeline that the bearer may read; None permits none.
+    reads: TimelineId | None = None
 
     @classmethod
     def from_json(cls, value: dict[str, Any]) -> "Claims":

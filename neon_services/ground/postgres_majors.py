@@ -19,10 +19,11 @@ class PostgresMajor:
     control_version: int  #: PG_CONTROL_VERSION: the layout of pg_control
     control_has_char_signedness: bool  #: pg_control says whether ``char`` was signed where initdb ran
     checkpoint_has_wal_level: bool  #: CheckPoint has wal_level where there was padding, so records that change it count
-    relation_map_size: int  #: of pg_filenode.map: 16 made room for two more relations
-    slru_page_number_size: int  #: in records of pg_xact and pg_multixact: 17 widened it, as other SLRUs need more pages
-    prepared_xid_size: int  #: in names in pg_twophase (two digits a byte): from 17 on transaction ids there have their epoch
-    dropped_statistics_size: int  #: of an item in commit records: 18 widened ids of statistics objects
+    relation_map_size: int  #: the size of pg_filenode.map, where 16 made room for two more relations
+    #: Its size in the WAL records of pg_xact and pg_multixact; 17 widened it, because other SLRUs need more pages.
+    slru_page_number_size: int
+    prepared_xid_size: int  #: its size in the names in pg_twophase, at two digits a byte; from 17 on, those include the epoch
+    dropped_statistics_size: int  #: the size of an item in commit records; 18 widened the IDs of statistics objects
     has_wal_summaries: bool  #: the server expects a directory pg_wal/summaries
     membership_has_oid: bool  #: rows of pg_auth_members begin with an oid of their own
     class_has_all_frozen: bool  #: rows of pg_class have the column relallfrozen

@@ -1,4 +1,4 @@
-"""What every service process does the same way: logging, signals, readiness, the pid file, one clear exit.
+"""The parts that all service processes share: logging, signals, readiness, the pid file, and the exit with an error.
 
 A service's ``main`` is ``run_service(name, coroutine_function)``; wrong input raises ConfigError, which becomes one line
 on stderr and exit code 2.

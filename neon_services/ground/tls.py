@@ -50,7 +50,7 @@ class ServerTls(Reloadable):
         self._alpn = alpn
         self.current: ssl.SSLContext
         self.certificate = b""  #: the one of ``current``, as clients see it (DER)
-        self.key_and_chain = b"", b""  #: of ``current`` (PEM)
+        self.key_and_chain = b"", b""  #: the key and the chain of ``current``, as PEM
         super().__init__("--ssl-key-file, --ssl-cert-file")
         self.listening = self._make()
         self.listening.sni_callback = self._choose
@@ -122,7 +122,7 @@ class SslMode(StrEnum):
 
     DISABLE = "disable"
     PREFER = "prefer"  #: when the server offers it
-    REQUIRE = "require"  #: or no connection; verified only when a CA file is given
+    REQUIRE = "require"  #: connect only with TLS, and verify the server only if a CA file is given
     VERIFY_FULL = "verify-full"  #: verified, without a CA file against the system's authorities
 
 

@@ -14,7 +14,7 @@ from neon_services.local.tokens import Tokens
 class Cluster:
     """Broker, safekeepers and a pageserver. ``port`` says where each listens, by its name and by its name with ``http``."""
 
-    patience_s = 60.0  #: for a service to start, and for an answer of the pageserver
+    patience_s = 60.0  #: how long a service may take to start, and the pageserver to answer
 
     def __init__(
         self,

@@ -40,7 +40,7 @@ class Record(msgspec.Struct):
     project: str = ""
     user: str = ""
     database: str = ""
-    endpoint_settings: dict[str, Any] = {}  #: those that were given last
+    endpoint_settings: dict[str, Any] = {}  #: the settings that the last start was given
     knows_shared_passwords: bool = False
 
 

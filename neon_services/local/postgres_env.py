@@ -57,9 +57,9 @@ class PostgresEnv:
     api_key: str = field(repr=False)
     locale: Locale
     port: int | None
-    public_port: int | None  #: for the API's connection strings, if the port is published under another number
+    public_port: int | None  #: the port in the API's connection strings, if it is published under another number
     scripts: Path | None
-    endpoint_settings: dict[str, Any]  #: in the API's form
+    endpoint_settings: dict[str, Any]  #: the settings as the API takes them
     notes: list[str]
 
 

@@ -67,7 +67,7 @@ class ProjectCopy:
     def __init__(self, site: Site, store: Store, tenant: str, memory: asyncio.Semaphore) -> None:
         self._site, self._store, self._memory = site, store, memory
         self.tenant, self.directory = tenant, directory_of(tenant)
-        self.blob: Blob | None = None  #: of the manifest
+        self.blob: Blob | None = None  #: the blob that holds the manifest
         self.unsettled: int | None = None  #: expiry keeps the blobs written from this point number on
         self.waits_for = ""  #: why the newest document is not in the manifest
         self._manifest: Manifest | None = None

@@ -91,7 +91,7 @@ class Store:
 
     def __init__(self, storage: RemoteStorage) -> None:
         self.storage = storage
-        self.number = 0  #: of the newest point that this process knows
+        self.number = 0  #: the number of the newest restore point that this process knows
         self.written_bytes = 0
 
     def pack(self, directory: str) -> Pack:

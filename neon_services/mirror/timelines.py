@@ -48,7 +48,7 @@ class State(Enum):
 
 @dataclass(slots=True)
 class TimelineCopy:
-    needed: Shape | None = None  #: by the newest document
+    needed: Shape | None = None  #: the shape that the newest document requires
     newest: Version | None = None
     published: Published | None = None
     missing_commit: Commit | None = None  #: the oldest that a control plane has reported and the manifest lacks

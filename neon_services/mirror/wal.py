@@ -55,7 +55,7 @@ class WalCopy:
         self._directory = directory_of(str(ttid.tenant_id))
         #: By name, from the segment of the base on. A piece stays in memory until it is stored with a manifest.
         self.tail: dict[str, Blob | bytes] = dict(tail)
-        self.corrupt: dict[str, str] = {}  #: by name, the objects that the source still has and that are of no use
+        self.corrupt: dict[str, str] = {}  #: by name, the objects that the source still has but that are unusable
         self._is_growing = False
         self._list_history_at = 0.0
 

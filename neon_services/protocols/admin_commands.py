@@ -17,8 +17,8 @@ class Command(msgspec.Struct, omit_defaults=True):
     name: _Text
     operator: _Text
     subject: _Text = ""  #: what it acts on
-    project: _Text = ""  #: as the operator has named it
-    options: Annotated[list[_Text], msgspec.Meta(max_length=50)] = []  #: without their values
+    project: _Text = ""  #: the project as the operator has named it
+    options: Annotated[list[_Text], msgspec.Meta(max_length=50)] = []  #: the names of the options, without their values
     outcome: Literal["", "succeeded", "refused", "failed"] = ""
     #: From the answer to the report of its beginning.
     event_id: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0

@@ -6,9 +6,9 @@ import msgspec
 
 from neon_services.ground.validation import about
 
-TIMEOUT_S = 12 * 3600.0  #: of one copy
+TIMEOUT_S = 12 * 3600.0  #: the time limit of one copy
 ANY = "*"
-COLUMNS_BYTES_MAX = 512 << 10  #: of the digests of the columns that wildcards cover
+COLUMNS_BYTES_MAX = 512 << 10  #: the limit for the digests of all columns that wildcards cover
 
 _Text = Annotated[str, msgspec.Meta(max_length=10_000, pattern=r"\A[^\x00]*\Z")]
 

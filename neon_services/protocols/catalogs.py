@@ -24,8 +24,8 @@ class StoredRole(msgspec.Struct, frozen=True):
     verifier: str  #: "": no password
     can_login: bool
     superuser: bool
-    reaches_host: bool  #: it is a superuser or one of ``HOST_ROLES``, or a member of one
-    valid_until: float | None  #: of the password, in seconds since 1970
+    reaches_host: bool  #: the role is a superuser or one of ``HOST_ROLES``, or a member of one
+    valid_until: float | None  #: when the password expires, in seconds since 1970
 
 
 class StoredDatabase(msgspec.Struct, frozen=True):
@@ -86,6 +86,6 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
 class Outcome(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of a catalog change. A refused change has changed nothing."""
 
-    status: int = 200  #: as in HTTP
+    status: int = 200  #: an HTTP status
     message: str = ""
     lsn: str = ""  #: a new database is complete at this LSN

@@ -21,7 +21,7 @@ class CleanStop:
 
     end_lsn: Lsn  #: where the log ends
     unlogged_lsn: Lsn  #: Postgres's counter that stands for the LSN in unlogged relations
-    unlogged: dict[RelTag, int]  #: all forks of all unlogged relations with their blocks, but for the init forks
+    unlogged: dict[RelTag, int]  #: the number of blocks in each fork of each unlogged relation, except the init forks
 
     def encode(self) -> bytes:
         """The content of the aux file."""

@@ -6,8 +6,8 @@ import msgspec
 
 from neon_services.ground.validation import about
 
-INDEXES_MAX = 10_000  #: in one report
-REPORT_BYTES_MAX = 16 << 20  #: as JSON
+INDEXES_MAX = 10_000  #: the most indexes that one report names
+REPORT_BYTES_MAX = 16 << 20  #: the limit of a report's JSON
 CHECK_TIMEOUT_S = 30.0
 #: Unless this setting is off, a primary rebuilds the indexes that have a mismatch when it starts. Imports with a mismatch
 #: set it to on, because their data have no record of the libraries that sorted them.

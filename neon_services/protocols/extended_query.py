@@ -21,7 +21,7 @@ class PreparedCommands:
     def __init__(self) -> None:
         self._statements: dict[bytes, str] = {}
         self._portals: dict[bytes, str] = {}
-        self.skipping = False  #: there was an error since the last Sync
+        self.skipping = False  #: messages are skipped, because there was an error since the last Sync
 
     def answer(self, tag: int, body: bytes) -> bytes:
         """Return the response that Postgres gives to any message except Execute. Raises ServerError."""

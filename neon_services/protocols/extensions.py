@@ -12,7 +12,7 @@ class Extension(NamedTuple):
     purpose: str
     preload: str = ""  #: the library that Postgres must load at its start
     workers: int = 0  #: the background workers that are reserved for this library
-    needs_trust: bool = True  #: only a superuser could create it, unless it is allowed
+    needs_trust: bool = True  #: only a superuser could create the extension, unless the cluster allows it
 
 
 #: By the name that CREATE EXTENSION takes.

@@ -28,7 +28,7 @@ COPIED_FILE = re.compile(f"{STORED_FILE.pattern}|pg_twophase/[0-9A-F]{{8,16}}|pg
 RELATION_FILE = re.compile(r"(global|base/[0-9]+)/[0-9][^/]*")
 #: Superusers whose names need no escapes in pg_hba.conf or in a script.
 PLAIN_ROLE = "[A-Za-z0-9_][A-Za-z0-9_.@-]*"
-SUBSCRIPTION = "neon_follow"  #: of a logical follower
+SUBSCRIPTION = "neon_follow"  #: the name of a logical follower's subscription
 SCRATCH_DATABASE = "neon_follow_scratch"  #: the name that a database has while it replaces another
 #: Settings that the data need, or that change what queries return. So do those of extensions and applications.
 SOURCE_SETTINGS = [
@@ -162,7 +162,7 @@ class Survey(Struct, frozen=True):
 
     unlogged: list[_Word] = []
     mismatches: list[_Text] = []  #: collations that have another version on the compute hosts
-    libraries: list[_Word] = []  #: that a followed source preloads by now
+    libraries: list[_Word] = []  #: the libraries that a followed source preloads now
 
 
 class Verify(Struct, frozen=True, forbid_unknown_fields=True):
@@ -201,8 +201,8 @@ class Origin(Struct, frozen=True):
 class SourceState(Struct, frozen=True):
     """The last point at which a logical follower's unreplicated data fitted its rows."""
 
-    lsn: _Amount  #: of the follower's timeline
-    time: float  #: it has all that the source had committed by then, in seconds since 1970
+    lsn: _Amount  #: the LSN in the follower's timeline
+    time: float  #: the state has all that the source had committed by this time, in seconds since 1970
     is_held: bool = False  #: the timeline still has that state
 
 
@@ -211,26 +211,26 @@ class Order(Struct, frozen=True):
 
     task: Literal["inspect", "collate", "copy", "stream", "subscribe", "release"]
     login: Login
-    slot: str  #: also the name of a logical follower's publication
+    slot: str  #: the slot's name, which a logical follower's publication also has
     is_logical: bool = False
     system_id: str = ""
     history: History = []  #: no WAL of another history is taken
-    start_lsn: int = 0  #: of the timeline
+    start_lsn: int = 0  #: the LSN at which the timeline begins
     max_rate_mb: int = 0
     subscriber_id: int = 0  #: the system identifier of a logical follower
-    attempt: int = 0  #: another one makes a follower that has stopped begin again
+    attempt: int = 0  #: a higher number makes a follower that has stopped begin again
     is_copied: bool = False  #: the control plane knows that the first copy is complete; for an inspection: only check the login
     exclusions: Exclusions = Exclusions()
-    timeline: str = ""  #: on which a logical follower subscribes
-    former_roles: dict[str, str] | None = None  #: for a fresh copy: ``Report.roles`` of the outdated one
-    collations: list[Collation] = []  #: for the task collate, which compares their versions and needs no source
+    timeline: str = ""  #: the timeline on which a logical follower subscribes
+    former_roles: dict[str, str] | None = None  #: a fresh copy gets ``Report.roles`` of the outdated copy here
+    collations: list[Collation] = []  #: the task ``collate`` compares the versions of these, and needs no source
 
 
 class Request(Struct, frozen=True):
     """The body of ``POST .../follow``, besides the compute's configuration."""
 
     order: Order
-    version: int = 0  #: of the control log; an older order is ignored
+    version: int = 0  #: the version of the control log; the follower ignores an older order
     #: sync: wait for what the source has now. check: what would stop a cutover. cutover: wait for the end of its writes.
     question: Literal["", "sync", "check", "cutover"] = ""
     verify: Verify | None = None
@@ -244,9 +244,9 @@ class Facts(Struct, frozen=True):
     locales: list[_Word]
     settings: dict[_Word, str]
     system_id: _Word = ""
-    owners: list[_Word] = []  #: its roles that are named like the owner of a project
+    owners: list[_Word] = []  #: the source's roles that are named like the owner of a project
     exclusions: Exclusions | None = None  #: the order's, and the provider's
-    libraries: list[_Word] = []  #: that it preloads, and that the copy needs
+    libraries: list[_Word] = []  #: the libraries that the source preloads and the copy needs
 
 
 class Report(Struct, omit_defaults=True):
@@ -254,7 +254,7 @@ class Report(Struct, omit_defaults=True):
 
     state: State = "starting"
     message: _Text = ""  #: why it waits or has stopped
-    is_final: bool = False  #: it has stopped, and only another source could help
+    is_final: bool = False  #: the follower has stopped, and only another source could help
     host: _Word = ""
     copied_bytes: _Amount = 0
     total_bytes: _Amount = 0
@@ -262,18 +262,18 @@ class Report(Struct, omit_defaults=True):
     lag_bytes: _Amount = 0
     lag_s: float = 0
     slot_bytes: _Amount = 0
-    complete_s: float | None = None  #: all that the source had committed so long ago is here
-    new_history: History = []  #: it waits for the control plane to record this
-    subscriber_id: _Amount = 0  #: likewise, before it subscribes
+    complete_s: float | None = None  #: the follower has all that the source had committed this many seconds ago
+    new_history: History = []  #: the follower waits for the control plane to record this history
+    subscriber_id: _Amount = 0  #: the follower waits for the control plane to record this ID before it subscribes
     obstacle: _Text = ""  #: the answer to a question; empty: none
     warnings: list[_Text] = []
     facts: Facts | None = None
     comparison: Comparison | None = None  #: None from a physical follower
     settings: dict[_Word, str] | None = None  #: the source's, when it last answered
-    logins: Logins | None = None  #: likewise, of a physical source
+    logins: Logins | None = None  #: a physical source's logins, when it last answered
     survey: Survey | None = None
-    timeline: _Word = ""  #: of a logical follower's order, to which the rest belongs
-    verified_lsn: _Amount = 0  #: up to there, that timeline has only rows that fit its schema; a state of the source
+    timeline: _Word = ""  #: the timeline of a logical follower's order, to which the fields below refer
+    verified_lsn: _Amount = 0  #: up to this LSN, the timeline's rows fit its schema, and so are a state of the source
     outdated: _Text = ""  #: why it needs a fresh copy
     roles: dict[_Word, _Word] = {}  #: the source's that are here, by their OID there; only around a copy
 

@@ -45,8 +45,8 @@ class Placement:
     name: str
     pageserver: int
     is_settled: bool  #: the pageserver must have it by now
-    timelines: Mapping[str, Sequence[int]]  #: with the safekeepers that must have each by now
-    memberships: Set[frozenset[int]] = frozenset()  #: of each of these sets of safekeepers, commits need a majority
+    timelines: Mapping[str, Sequence[int]]  #: each timeline with the safekeepers that must have it by now
+    memberships: Set[frozenset[int]] = frozenset()  #: commits need a majority of each of these sets of safekeepers
 
 
 class NodeRow(Struct):
@@ -54,7 +54,7 @@ class NodeRow(Struct):
     id: int | str
     address: str
     zone: str
-    state: str  #: up or down
+    state: str  #: "up" or "down"
     scheduling: str | None
     load: int | None  #: tenants, timelines or running endpoints
 

@@ -22,7 +22,7 @@ from neon_services.protocols import pgwire
 
 PERIOD_S = 1.0
 BROKEN_S = 2.0  #: a link that is silent for this long is broken
-SETTLE_S = 3.0  #: by then every witness has noticed that a fault has ended
+SETTLE_S = 3.0  #: after this long, every witness has noticed that a fault has ended
 MACHINE = "tcp://"
 _TIMEOUT_S = 2.5
 _KEPT_S = 30.0  # an address is watched for this long after the last question, which covers the restart of a control plane

@@ -12,7 +12,7 @@ import msgspec
 
 from neon_services.protocols.aux_files import ORIGINS_FILE
 
-TIMEOUT_S = 1800.0  #: of one run
+TIMEOUT_S = 1800.0  #: the time limit of one run
 OUTCOME_FILE = "upgrade.json"  #: compute_ctl leaves it for the compute agent
 #: The paths of the relations that pg_upgrade has transferred, one on each line.
 INHERITED = "neon.inherited"
@@ -28,15 +28,16 @@ class Target(msgspec.Struct, frozen=True):
     """The target of a major upgrade, in ``spec.upgrade``."""
 
     timeline_id: str
-    in_place: bool = False  #: it will replace the old timeline, so nothing that this one does may be lost silently
+    #: The new timeline will replace the old one, so it must not silently lose anything that the old one does.
+    in_place: bool = False
 
 
 class Outcome(msgspec.Struct, frozen=True):
     """The result of a run."""
 
     problem: str = ""
-    is_objection: bool = False  #: another attempt would fail, too
-    columns: str | None = None  #: of a masked copy with a wildcard: digests of the source's columns
+    is_objection: bool = False  #: the data are the cause, so another attempt would fail, too
+    columns: str | None = None  #: for a masked copy with a wildcard, the digests of the source's columns
 
     def encode(self) -> bytes:
         """The content of ``OUTCOME_FILE``."""

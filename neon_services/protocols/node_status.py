@@ -23,7 +23,7 @@ class PageserverStatus(Struct, frozen=True):
     unavailable: str = ""  #: the reason
     is_full: bool = False
     lost_objects: int = 0
-    scrub_days: int = 0  #: if a scrub takes longer than its period
+    scrub_days: int = 0  #: how many days a scrub takes, if that is longer than its period
     problems: list[Problem] = []
 
 
@@ -42,7 +42,7 @@ class Down(Struct, frozen=True):
     """The placeholder for the status of a service that gave none."""
 
     reason: str
-    code: str = ""  #: of its refusal
+    code: str = ""  #: the error code with which the service refused
 
 
 NodeStatus = SafekeeperStatus | PageserverStatus | AgentStatus | Down

@@ -11,7 +11,7 @@ JOB_PREFIX = "history-"
 REPORT_FILE = "report.json"
 REPORT_BYTES_MAX = 64 << 20
 TIMEOUT_S, LIVE_TIMEOUT_S = 900.0, 6 * 3600.0
-LIVE_PORT = 1  #: in the name of the Unix socket in the job's directory, which the agent connects to ``Live``
+LIVE_PORT = 1  #: the port in the name of the Unix socket in the job's directory, which the agent connects to ``Live``
 
 Row = dict[str, str | None]
 
@@ -19,7 +19,7 @@ Row = dict[str, str | None]
 class Source(Struct):
     """A timeline that the job may read."""
 
-    spec: dict[str, Any]  #: of a replica
+    spec: dict[str, Any]  #: the specification of a replica of the timeline
     first_lsn: int  #: where its own WAL begins
 
 
@@ -52,10 +52,10 @@ class Order(Struct):
     #: "take_back" is an undo with the fields from ``commits`` on.
     kind: Literal["transactions", "transaction", "undo", "take_back", "diff", "columns"]
     sources: dict[str, Source]
-    before: Moment  #: for one transaction: the start of its commit record
-    after: Moment  #: for one transaction: the present of its branch
-    stretches: list[Stretch] = []  #: all that lies between the two
-    fork: Moment | None = None  #: if each has commits that the other lacks
+    before: Moment  #: if the order is about one transaction, the start of its commit record
+    after: Moment  #: if the order is about one transaction, the present of its branch
+    stretches: list[Stretch] = []  #: all WAL between ``before`` and ``after``
+    fork: Moment | None = None  #: their common ancestor, if each has commits that the other lacks
     xid: int = 0
     database: str = ""
     role: str = ""

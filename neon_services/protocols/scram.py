@@ -155,7 +155,7 @@ class ScramClient:
         self._nonce = nonce or base64.b64encode(os.urandom(18)).decode()
         self._bare = f"n={user},r={self._nonce}"
         self._signature = b""
-        self.server_is_known = False  #: it has proven that it knows the password's verifier
+        self.server_is_known = False  #: the server has proven that it knows the password's verifier
 
     @property
     def first(self) -> bytes:

@@ -4,7 +4,7 @@ from neon_services.protocols.page_keys import PAGE_SIZE
 
 SLRU_PAGES_PER_SEGMENT = 32
 CLOG_XIDS_PER_PAGE = PAGE_SIZE * 4  #: two bits each
-XID_COMMITTED, XID_ABORTED = 1, 2  #: these bits
+XID_COMMITTED, XID_ABORTED = 1, 2  #: the values of a transaction's status bits
 COMMIT_TS_ENTRY_SIZE = 10  #: the time (i64 microseconds) and the replication origin (u16)
 COMMIT_TS_XIDS_PER_PAGE = PAGE_SIZE // COMMIT_TS_ENTRY_SIZE
 MULTIXACT_OFFSETS_PER_PAGE = PAGE_SIZE // 4

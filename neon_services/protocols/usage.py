@@ -12,7 +12,7 @@ from neon_services.ground.validation import about
 AMOUNT_MAX = 2.0**63
 METERS_PER_PAGE = 10_000
 METER_LIFE_S = 7 * 86400  #: an agent drops a meter that has not advanced for this long
-HISTORY_HOURS = 7 * 24  #: of metrics
+HISTORY_HOURS = 7 * 24  #: how long metrics are kept
 LOG_LINES_MAX = 1000
 LOG_CURSOR = r"\A[0-9a-f]{8}-[0-9]{1,15}\Z"
 
@@ -117,7 +117,7 @@ class TimelineUsage(Struct, frozen=True):
     last_lsn: int
     stored_bytes: int
     logical_bytes: int | None = None
-    logical_lsn: int = 0  #: at which that was measured
+    logical_lsn: int = 0  #: the LSN at which ``logical_bytes`` was measured
     lost_objects: int = 0  #: missing from the bucket or corrupt there, and not repaired
 
 

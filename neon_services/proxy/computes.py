@@ -1,4 +1,4 @@
-"""From an endpoint's name to a connection with its compute, through limits, the list of allowed addresses and waking.
+"""Connects to the compute of a named endpoint. It applies the limits and the allowed addresses, and wakes the endpoint.
 
 Invariant: a client's own limits are looked at first, then whether it may connect, then the endpoint's limits, and only then is
 anything woken. So whoever may not connect takes nothing from those who may.
@@ -49,7 +49,7 @@ class Link:
 
     compute: Compute
     connection: Opening
-    tls: bool  #: it has agreed to TLS, and waits for the ClientHello
+    tls: bool  #: the compute has agreed to TLS, and waits for the ClientHello
 
 
 class Computes:

@@ -59,7 +59,7 @@ class Compute:
     cold_start_info: str = "unknown"
     endpoint: str = ""
     moves: int | None = None  #: see moves.py
-    direct_port: int | None = None  #: if ``port`` is that of its pooler
+    direct_port: int | None = None  #: the port of Postgres itself, if ``port`` is that of its pooler
     keeps_sessions: bool = False
 
     @property
@@ -74,7 +74,7 @@ class _News(msgspec.Struct):
     rank: int = 0  #: the lowest is the best to ask
     objection: str = ""  #: why this proxy cannot serve
     peers: list[str] = []  #: the other proxies, as HOST:PORT
-    access: str = ""  #: it changes with the allowed addresses of any project
+    access: str = ""  #: this value changes whenever the allowed addresses of any project change
 
 
 class _Fate(msgspec.Struct):
@@ -138,7 +138,7 @@ class ControlPlane:
         self._refresh: asyncio.Task[None] | None = None
         self._reacted_at = dict.fromkeys(urls, -math.inf)  # when the last question was sent that it answered or refused
         self._answered_at = -math.inf
-        self.own_port = 0  #: at which compute agents can check their link to this proxy
+        self.own_port = 0  #: the port at which compute agents can check their link to this proxy
         #: With a floating address, what the control planes are to know of it. Its lease also needs frequent answers.
         self.floating_news: Callable[[], dict[str, str]] | None = None
 

@@ -38,7 +38,7 @@ class Report(msgspec.Struct, frozen=True):
     name: str = ""
     holds: bool = False
     is_candidate: bool = False
-    holder: str = ""  #: of the holders that it hears itself, the first by name
+    holder: str = ""  #: the first by name of the holders that this proxy hears itself
 
 
 @dataclass(slots=True)
@@ -55,7 +55,7 @@ class Election:
         self._peers = {url: _Peer() for url in peers}
         self._fit_s = self._waited_s = self._outranked_s = 0.0
         self._until = 0.0
-        self.is_leaving = False  #: it keeps the address while its sessions end, but does not take it
+        self.is_leaving = False  #: the host keeps the address while its sessions end, but does not take it anew
 
     def report(self) -> Report:
         return Report(self._name, self._is_here(), self._is_candidate(), min(self.holders(), default=""))

@@ -18,7 +18,7 @@ from aiohttp import web
 
 log = logging.getLogger(__name__)
 
-STREAM_S = 5.0  #: then the peer asks for a new list, which omits the connections that have ended
+STREAM_S = 5.0  #: after this long, the peer asks for a new list, which omits the connections that have ended
 REMEMBERED_S = 60.0  #: the list of a peer that has fallen silent
 _RETRY_S = 0.5
 _END_OF_LIST = b"\n"

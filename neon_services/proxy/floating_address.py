@@ -20,7 +20,7 @@ from neon_services.protocols.links import knock
 from neon_services.proxy.control_plane import ControlPlane
 from neon_services.proxy.election import LEASE_S, ROUTE, Election
 
-LEASE = "floating.lease"  #: until when this host may have the address
+LEASE = "floating.lease"  #: the file that says until when this host may have the address
 ANNOUNCED = "floating.announced"  #: when another machine last claimed it by ARP
 _PROBE_PERIOD_S = _PROBE_TIMEOUT_S = 2.5
 _ANNOUNCED_S = 3.0  # a holder announces the address every second

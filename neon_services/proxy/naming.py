@@ -44,7 +44,7 @@ class Target:
 
     endpoint: str
     options: str = ""
-    pooled: bool = False  #: it asks for the pooler, which the endpoint may not have
+    pooled: bool = False  #: the client asks for the pooler, which the endpoint may not have
 
 
 def endpoint_id(text: str) -> str | None:
@@ -96,7 +96,7 @@ def read_options(options: bytes) -> Options:
 class Startup:
     """A start-up packet as it goes to Postgres, and what was said in it to us."""
 
-    packet: bytes  #: with its length in front
+    packet: bytes  #: the packet, with its length in front
     parameters: dict[bytes, bytes]
     options: Options
 

@@ -1,4 +1,4 @@
-"""What clients are told when they get no session: Neon's words, because people search for them."""
+"""The errors for clients that get no session. They have Neon's wording, because people search for it."""
 
 from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import NeonError

@@ -1,4 +1,4 @@
-"""One worker's branches.
+"""Creates and deletes the branches of one pytest worker.
 
 All begin in the run's *template*, which one worker migrates. Each worker has an idle child below it, so that the API lets only
 the last worker delete it. Every branch expires unless it is renewed, in case this process is killed, too.

@@ -1,4 +1,4 @@
-"""What the command line says, checked."""
+"""The safekeeper's configuration from the command line, with its checks."""
 
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Who is connected to a timeline: proposers, readers, other members; and what their feedback adds up to."""
+"""Tracks the proposers, readers and other members that are connected to a timeline, and combines their feedback."""
 
 import itertools
 import operator
@@ -75,8 +75,8 @@ class WalSenderState:
     pageserver: PageserverFeedback | None = None
     standby_status: StandbyStatus | None = None
     standby_feedback: HotStandbyFeedback = NO_STANDBY_FEEDBACK
-    shard: ShardIdentity | None = None  #: of a reader of interpreted WAL
-    max_delay_s: float = REPLICA_DELAY_S  #: until this reader hears of new WAL
+    shard: ShardIdentity | None = None  #: the shard for which a reader gets interpreted WAL
+    max_delay_s: float = REPLICA_DELAY_S  #: the longest delay until this reader hears of new WAL
 
     def to_json(self) -> dict[str, Any]:
         """Neon's JSON form."""
@@ -133,7 +133,7 @@ class Peer:
     seen_at: float
     wal_needed_lsn: Lsn = INVALID_LSN
     uploaded_lsn: Lsn = INVALID_LSN
-    silent_s: float = 0  #: for so long it will not repeat this
+    silent_s: float = 0  #: the member will not repeat its message for this long
 
     def to_json(self) -> PeerStatus:
         """Neon's JSON form."""

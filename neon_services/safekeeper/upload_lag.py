@@ -1,4 +1,4 @@
-"""How old a timeline's oldest commit is that the bucket lacks: what a loss of all hosts would lose."""
+"""Measures the age of a timeline's oldest commit that the bucket lacks. A loss of all hosts would lose that much."""
 
 from collections import deque
 

@@ -1,4 +1,4 @@
-"""What a source needs of a cluster, and what keeps any cluster from copying its files."""
+"""Finds out what a source requires of a cluster, and whether anything prevents a copy of its files."""
 
 from collections.abc import Mapping
 

@@ -1,4 +1,4 @@
-"""What a copy of a source's files leaves behind or depends on, found by a session in each database."""
+"""Visits each database of a source, to find what a copy of its files would leave behind or depend on."""
 
 from collections.abc import Mapping
 

@@ -43,7 +43,7 @@ class Rule:
     databases: Sequence[str]
     users: Sequence[str]
     networks: Sequence[Network]
-    admits: bool  #: by the password alone
+    admits: bool  #: the line admits a role by its password alone
 
     def matches(self, role: str, groups: Collection[str], database: str) -> bool:
         keywords = {"all": True, "sameuser": role == database, "samerole": database in groups, "replication": False}

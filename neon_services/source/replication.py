@@ -86,8 +86,8 @@ class WalStream:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self.has_ended = False  #: at the end of a WAL timeline, or with the server
-        self.server_has_stopped = False  #: it has sent all its WAL, and shuts down
+        self.has_ended = False  #: the stream has ended, with its WAL timeline or with the server
+        self.server_has_stopped = False  #: the server has sent all its WAL, and is shutting down
 
     async def start(self, lsn: Lsn, wal_timeline: int) -> None:
         self._session.pgconn.send_query(f"START_REPLICATION PHYSICAL {format_lsn(lsn)} TIMELINE {wal_timeline}".encode())

@@ -1,4 +1,4 @@
-"""Who gets which message: the broker's channels, without sockets or clocks.
+"""Routes the broker's messages to their subscribers, without sockets or clocks.
 
 Invariant: publishing never waits. A channel is a ring shared by its receivers; a receiver that falls behind by more than
 the ring loses the oldest messages, never the newest, and keeps the order of each publisher. Nothing is kept for receivers

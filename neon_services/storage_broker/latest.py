@@ -1,4 +1,4 @@
-"""What every safekeeper said last about every timeline, for a minute: for people, and for new subscribers.
+"""Keeps each safekeeper's last message about each timeline for a minute, for new subscribers and for operators.
 
 Invariant: bounded in time and in number; what was heard longest ago goes first.
 """

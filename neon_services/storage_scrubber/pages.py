@@ -29,7 +29,8 @@ class ShardFindings(Findings):
     """The results of checking one tenant shard. ``indexes`` has the indexes that can be read."""
 
     indexes: dict[TimelineId, IndexPart] = field(default_factory=dict)
-    timelines: set[TimelineId] = field(default_factory=set)  #: all that have an object, if only the mark of their deletion
+    #: All timelines that have an object, even if it is only the mark of their deletion.
+    timelines: set[TimelineId] = field(default_factory=set)
 
 
 async def check_shard(remote: RemoteStorage, shard: TenantShardId) -> ShardFindings:

@@ -61,7 +61,7 @@ class Values:
     block: npt.NDArray[np.uint32]
     will_init: BoolArray
     is_image: BoolArray
-    offset: I64Array  #: of the page or record in the data
+    offset: I64Array  #: the offset of the page or record in the data
     length: I64Array
 
 
@@ -71,11 +71,11 @@ class InterpretedBatch:
 
     start_lsn: Lsn
     next_lsn: Lsn
-    end_lsn: U64Array  #: per record
+    end_lsn: U64Array  #: one value for each record
     xid: npt.NDArray[np.uint32]
     flush_uncommitted: BoolArray
     values: Values
-    metadata_offset: I64Array  #: per record: of the metadata record for all shards
+    metadata_offset: I64Array  #: for each record, the offset of its metadata record for all shards
     metadata_length: I64Array  #: -1: none
     data: bytes
     clears: tuple[tuple[int, ClearBits, bytes], ...]  #: (record, what, packed), for the shards with the map's pages

@@ -38,8 +38,8 @@ class Selection:
     has_bytes: BoolArray
     will_init: BoolArray
     is_image: BoolArray
-    raw_offset: I64Array  #: of the value among those of its record
-    value_bytes: I64Array  #: with the value's own header
+    raw_offset: I64Array  #: the value's offset among the values of its record
+    value_bytes: I64Array  #: the size including the value's own header
     body: I64Array  #: offset in the data
     data: bytes
 

@@ -67,7 +67,7 @@ class NextOid(NamedTuple):
 class SettingsChange(NamedTuple):
     """A change of the server's settings from this record on. A field that is None is unchanged."""
 
-    wal_level: int | None  #: only in majors whose checkpoints have it
+    wal_level: int | None  #: None in majors whose checkpoints do not have it
     track_commit_timestamp: bool | None
     parameters: bytes = b""  #: xl_parameter_change, for ``ControlFile.with_parameters``
 

@@ -1,4 +1,4 @@
-"""One decoded record by itself, for those that are about more than pages."""
+"""One decoded record as an object, for the records that concern more than pages."""
 
 import struct
 from typing import NamedTuple

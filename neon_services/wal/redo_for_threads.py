@@ -130,7 +130,7 @@ class ThreadRedoPools:
         self.inline = inline
         self.start_helper = start_helper
         self.timeout_s = timeout_s
-        self.most_helpers = min(usable_cores(), _HELPERS_MAX // 2)  #: of one pool
+        self.most_helpers = min(usable_cores(), _HELPERS_MAX // 2)  #: the limit for one pool
         self.running: set[ThreadRedo] = set()  #: pools that may have processes
         self.closed = False
         self._idle_s = idle_s

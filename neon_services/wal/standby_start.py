@@ -34,7 +34,7 @@ class Running:
 
     xids: Sequence[int]  #: oldest first
     latest_completed: int
-    subxids: Mapping[int, np.ndarray] = field(default_factory=dict)  #: by top-level xid
+    subxids: Mapping[int, np.ndarray] = field(default_factory=dict)  #: the subtransactions of each top-level transaction
     locks: Sequence[tuple[int, int, int]] = ()  #: xid, database, relation
 
     def records(self, next_xid: int) -> list[tuple[int, int, bytes]]:

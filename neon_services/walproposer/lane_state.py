@@ -1,4 +1,4 @@
-"""What the C code of the commit path works on: a copy of the proposer's state machine, and of where its WAL ring is.
+"""The state for the C code of the commit path: a copy of the proposer's state machine and of its WAL ring's position.
 
 Invariant: the state machine computes commit_lsn itself from the acknowledgements that the C code took, and must come to the
 commit_lsn that the C code told Postgres. There is no socket, no clock and no event loop here: production and the simulation

@@ -1,4 +1,4 @@
-"""What pageservers have, for the server's own processes, which slow down when it is too little (postgres_ext/neon/commit)."""
+"""Publishes the pageservers' positions to Postgres's processes, which slow down when those lag (postgres_ext/neon/commit)."""
 
 import mmap
 from collections.abc import Collection

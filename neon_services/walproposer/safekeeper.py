@@ -1,4 +1,4 @@
-"""One safekeeper's connection: made anew whenever it ends, for as long as the proposer lives.
+"""The proposer's connection to one safekeeper, which it opens again whenever it ends.
 
 Invariant: what is written to the connection is, in order and without a gap, what the state machine's ``sent_lsn`` says.
 """

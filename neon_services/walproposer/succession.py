@@ -1,4 +1,4 @@
-"""Who leads a timeline after us? A compute that was replaced must not take it back when its service manager starts it again.
+"""Finds out whether another compute leads the timeline now. A replaced compute must not take it back when it is restarted.
 
 Invariants: the file has the term of our last election. We give way to a proposer of a later term only while it leads, so a term
 that was raised by somebody else, or a successor that is gone, keeps nobody from starting.

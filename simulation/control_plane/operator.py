@@ -1,4 +1,4 @@
-"""What an operator does: he replaces safekeepers, moves timelines and tenants, and brings everything back from the bucket."""
+"""The simulated operator, who replaces safekeepers, moves timelines and tenants, and recovers the cluster from the bucket."""
 
 import asyncio
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""What is true: the WAL of every timeline, and the value of every key at every LSN, in plain dictionaries.
+"""The expected results: the WAL of every timeline, and the value of every key at every LSN, in plain dictionaries.
 
 The safekeepers keep WAL until a pageserver says that it is in the bucket (``removed_lsn``); what was removed is gone for good.
 """

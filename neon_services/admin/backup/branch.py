@@ -52,7 +52,7 @@ class Placement:
     nodes: list[Node]
     tenant: Tenant
     timeline: Timeline
-    settings: dict[str, str]  #: those of its endpoint that change answers
+    settings: dict[str, str]  #: the endpoint's settings that change the answers to queries
 
     @property
     def settings_sha256(self) -> str:

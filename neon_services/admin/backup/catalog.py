@@ -30,12 +30,12 @@ def format_time(time_s: float) -> str:
 
 
 class Base(msgspec.Struct, frozen=True):
-    time_s: int  #: it has no later commit
+    time_s: int  #: the base backup has no commit after this time
     lsn: Lsn
     wal_from_lsn: Lsn  #: the start of its last record, which Postgres reads again when recovery ends
-    size_bytes: int = 0  #: of its databases
-    stored_bytes: int = 1  #: of its file; earlier releases did not record it
-    settings_sha256: str = ""  #: of the endpoint's settings in it; empty if it has none
+    size_bytes: int = 0  #: the size of its databases
+    stored_bytes: int = 1  #: the size of its file, which earlier releases did not record
+    settings_sha256: str = ""  #: the digest of the endpoint's settings in the backup; empty if it has none
 
 
 class Chain(msgspec.Struct, kw_only=True):
@@ -43,13 +43,13 @@ class Chain(msgspec.Struct, kw_only=True):
     timeline_id: str
     pg_version: int
     system_identifier: int
-    recipients: list[str]  #: of age; without any, the files are plain
+    recipients: list[str]  #: the public keys for age; without any, the files are not encrypted
     timeline_start_lsn: Lsn
     end_lsn: Lsn
     #: The digest of the WAL from here to ``end_lsn`` shows whether the timeline still has this history.
     tail_lsn: Lsn
     tail_sha256: str = ""
-    complete_s: float = 0  #: it has every commit before this time
+    complete_s: float = 0  #: the chain has every commit before this time
     bases: list[Base] = []  #: oldest first
     closed: str = ""  #: why it does not go on
     pieces: list[int] = []  #: the offsets in the last segment at which its objects after the first begin

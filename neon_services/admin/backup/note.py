@@ -1,4 +1,4 @@
-"""What a reader needs who has only the target: a note for the branch, and a script for each chain."""
+"""Writes the instructions for someone who has only the backup: a note for the branch, and a restore script for each chain."""
 
 import json
 

@@ -17,7 +17,7 @@ from neon_services.protocols.backup_reports import BACKUPS_FILE, DRILLS_FILE, Ba
 
 T = TypeVar("T")
 
-EVERY_DEFAULT = "*"  #: in the place of a name: the default branch of every project
+EVERY_DEFAULT = "*"  #: this name stands for the default branch of every project
 _METRICS = "backup.prom"
 
 

@@ -52,7 +52,7 @@ WHERE oid IN (SELECT refobjid FROM pg_depend JOIN pg_index ON indexrelid = objid
 @dataclass(frozen=True)
 class Drill:
     target: Folder
-    directory: Path  #: for the download and the data directory
+    directory: Path  #: where the drill puts the download and the data directory
     pg_distrib_dir: Path
     identity: Path | None
     time_s: float | None  #: None: the end

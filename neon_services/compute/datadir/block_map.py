@@ -68,14 +68,14 @@ class CacheState:
     cached_bytes: int
     fetched_pages: int
     evicted_pages: int
-    sent_bytes: int = 0  #: to clients
+    sent_bytes: int = 0  #: the bytes sent to clients
     verified_pages: int = 0
     difference: str = ""  #: the page that differs on the pageserver: see postgres_ext/neon/cache/checks/verify.c
     round_trips: int = 0
     hits: int = 0
     misses: int = 0
     capacity_bytes: int = 0
-    working_set_bytes: int = 0  #: of the last five to ten minutes
+    working_set_bytes: int = 0  #: the size of the pages that were used in the last five to ten minutes
 
 
 @dataclass(frozen=True, slots=True)

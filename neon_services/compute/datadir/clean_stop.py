@@ -1,4 +1,4 @@
-"""What a clean shutdown leaves in local files only, as WAL behind the shutdown checkpoint.
+"""At a clean shutdown, writes what Postgres keeps only in local files as WAL after the shutdown checkpoint.
 
 Postgres keeps free space maps, sequences between two of their records, unlogged tables and statistics in files, writes them at
 the latest in the shutdown, and can write no WAL after it. So this is done when it has ended: the files are the truth, and

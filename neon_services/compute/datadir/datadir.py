@@ -78,11 +78,11 @@ class DataDirectory:
     relation_forks: int
     pushed_pages: int
     slots: tuple[Slot, ...]
-    first_wal: bytes = b""  #: from the base LSN to the end of the first record
+    first_wal: bytes = b""  #: the WAL from the base LSN to the end of the first record
     system_settings: bytes = b""  #: what ALTER SYSTEM has set
-    is_branch: bool = False  #: it may still have its parent's subscriptions and jobs
+    is_branch: bool = False  #: the data may still have their parent's subscriptions and jobs
     needed_settings: dict[str, int | str] = field(default_factory=dict)  #: Postgres does not start on these data with less
-    built_ns: int = 0  #: by the file system's clock; what Postgres writes is no older
+    built_ns: int = 0  #: the file system's time of the build; no file that Postgres writes is older
     stand_in: str = ""  #: the superuser to use, in data of an outside Postgres that lack cloud_admin
 
 

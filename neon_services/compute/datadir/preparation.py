@@ -1,4 +1,4 @@
-"""From a basebackup of the pageserver to the data directory of one start.
+"""Turns a pageserver's basebackup into the data directory for one start of a compute.
 
 The LSN of a start is known only after the election. But the pageserver mostly has all WAL by then, so a directory at its latest
 LSN is built meanwhile, or at that of parked files.

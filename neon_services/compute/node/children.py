@@ -1,4 +1,4 @@
-"""What a killed compute_ctl or postmaster has left behind."""
+"""Finds the processes of a Postgres, and ends what a killed compute_ctl or postmaster has left behind."""
 
 import contextlib
 import ctypes

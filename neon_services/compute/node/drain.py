@@ -16,8 +16,8 @@ from neon_services.ground.errors import NeonError
 
 log = logging.getLogger(__name__)
 
-CALM_S = 3.0  #: for a moment without a long transaction
-GRACE_S = 2.0  #: for the transactions that are open when the drain begins
+CALM_S = 3.0  #: how long the drain waits for a moment without a long transaction
+GRACE_S = 2.0  #: how long the transactions that are open when the drain begins may go on
 _TIMEOUT_S, _POLL_S = 20.0, 0.02
 #: A backend that has only prepared a statement is active while it waits for its client, and leaves at once.
 _LONG_TRANSACTION = (

@@ -20,7 +20,7 @@ from neon_services.protocols import pgclient
 log = logging.getLogger(__name__)
 
 LOOK_EVERY_S = 1.0
-STALLED_S = 2.0  #: so long a safekeeper may withhold WAL that another one has
+STALLED_S = 2.0  #: how long a safekeeper may withhold WAL that another safekeeper has
 _SAMPLES_MAX = 86400
 _CONFIRMED_WITHIN_S, _LOOK_AGAIN_S, _SLOW_ANSWER_S = 2.0, 0.02, 10.0
 

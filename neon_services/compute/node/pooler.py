@@ -64,7 +64,7 @@ class Pooler:
         self._has_stale_plans = asyncio.Event()
         self._catalogs: list[str] = []  # their digest at the last look
         self._logins: set[str] = set()
-        self.has_failed = False  #: at its last start
+        self.has_failed = False  #: PgBouncer's last start has failed
 
     async def start(self, server: Server) -> int:
         """Start PgBouncer unless it runs, and return the port for pooled clients. Raises NoPooler."""

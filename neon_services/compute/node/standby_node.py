@@ -34,7 +34,7 @@ from neon_services.wal.control_data import DBState
 
 log = logging.getLogger(__name__)
 
-CATCH_UP_S = 3.0  #: for a standby that lags more, a cold start is the faster way
+CATCH_UP_S = 3.0  #: if a standby needs longer to catch up, a cold start is faster
 _FLUSH_FILE = "neon.flush"  # postgres_ext/neon/standby.c deletes it when it has written all buffers
 _ELECTION_S, _FLUSH_S, _WARM_S = 6.0, 10.0, 15.0
 _SOURCE_PATIENCE_S, _POLL_S = 0.1, 0.005

@@ -1,4 +1,4 @@
-"""What goes with the data when a branch is made of them or restored to them: records, passwords, settings."""
+"""Chooses the roles, passwords and settings that go with the data when a branch is created or restored."""
 
 import asyncio
 import time
@@ -31,9 +31,9 @@ class Point:
 class Copy:
     """The catalog and passwords for a new or restored branch, determined before the decision is written to the control log."""
 
-    source_id: str  #: of a branch or a snapshot
+    source_id: str  #: the ID of a branch or a snapshot
     of_the_past: bool
-    catalog: Catalog  #: as the copy will have it
+    catalog: Catalog  #: the roles and databases that the copy will have
     passwords: Roles | None  #: None: the data have today's passwords, and may keep them
     recorded: dict[str, dict[str, str]]  #: the verifiers that the passwords were chosen by, for each branch
     first_database: str = ""  #: the oldest one of the data

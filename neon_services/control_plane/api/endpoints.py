@@ -32,7 +32,7 @@ from neon_services.ground.validation import about
 
 log = logging.getLogger(__name__)
 
-REPLICAS_MAX = 20  #: of a branch
+REPLICAS_MAX = 20  #: for each branch
 
 
 class EndpointWish(EndpointSettings):

@@ -1,4 +1,4 @@
-"""What the two ways in share: a copy of an outside Postgres, and following one."""
+"""The checks and steps that importing an outside Postgres and following one have in common."""
 
 import time
 from collections.abc import Collection

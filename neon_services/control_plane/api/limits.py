@@ -1,4 +1,4 @@
-"""How much there may be: what ``/users/me`` tells clients. So a key for one project cannot use up the servers of all."""
+"""The limits on the number of objects, which ``/users/me`` reports. They keep one project from using up all servers."""
 
 from dataclasses import dataclass
 
@@ -11,7 +11,7 @@ class Limits:
     """The names are those of the API."""
 
     projects_limit: int = 10_000
-    branches_limit: int = 1_000  #: of a project, snapshots included
+    branches_limit: int = 1_000  #: for each project, including its snapshots
     max_autoscaling_limit: float = 56.0  #: compute units of an endpoint
 
     @property

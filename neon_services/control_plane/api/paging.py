@@ -15,7 +15,7 @@ Key = TypeVar("Key", float, str)
 @dataclass(frozen=True, slots=True)
 class Page:
     ids: list[str]
-    cursor: str  #: of the next page; empty if this one is empty
+    cursor: str  #: the cursor for the next page; empty if this page is empty
     is_last: bool
 
 

@@ -24,15 +24,15 @@ from neon_services.protocols.branch_copy import Rule
 
 log = logging.getLogger(__name__)
 
-COPIES_MAX = 4  #: at a time in one project
+COPIES_MAX = 4  #: how many copies one project may make at a time
 _UNITS_MIN = 1.0
 _running: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references
 
 
 class Masking(Struct):
     rules: list[Rule] | None  #: None: schema-only
-    approved_columns: str | None = None  #: with the approved rules
-    covered_columns: str | None = None  #: with rules that were given earlier
+    approved_columns: str | None = None  #: the digests of the columns that the approved rules cover
+    covered_columns: str | None = None  #: the digests of the columns that rules from an earlier request cover
     refreshes: str = ""
     #: For that: of the finished copy's ID and catalog, the change of a draft that takes the place of ending the filling.
     prepare: Callable[[str, Catalog], Awaitable[Callable[[Project], None]]] | None = None

@@ -1,4 +1,4 @@
-"""What the handlers of ``/api/v2`` share: decide, carry out, and answer with operations that are finished."""
+"""The services that handlers of ``/api/v2`` use to record a decision, carry it out, and report the finished operations."""
 
 import asyncio
 import logging
@@ -64,7 +64,7 @@ class Services:
     preload_libraries: tuple[str, ...] = PRELOAD_LIBRARIES  #: what projects may choose from
     usage: UsageLedger = field(default_factory=UsageLedger)
     diagnosis: Diagnosis | None = None
-    key_uses: dict[str, float] = field(default_factory=dict)  #: by key: its last request, until that is in the log
+    key_uses: dict[str, float] = field(default_factory=dict)  #: the time of each key's last request, until the log has it
     followers: Followers = field(init=False)
     following: Following = field(init=False)
 

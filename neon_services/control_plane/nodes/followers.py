@@ -33,9 +33,9 @@ class Heard:
     """The last report of a follower that this control plane has received, with its times."""
 
     report: Report
-    at: float  #: by the monotonic clock
-    complete_at: float = 0  #: all that the source had committed by then is here, in seconds since 1970
-    current_at: float = 0  #: since then it has not been following, by the monotonic clock
+    at: float  #: when the report arrived, by the monotonic clock
+    complete_at: float = 0  #: the follower has all that the source had committed by this time, in seconds since 1970
+    current_at: float = 0  #: the last time at which the follower was following, by the monotonic clock
 
 
 def seal_login(login: Login, seal: PasswordSeal, tenant: str) -> Login:

@@ -1,4 +1,4 @@
-"""What nodes say that they have.
+"""Asks the nodes which tenants, endpoints and timelines they have.
 
 A request may land long after its sender has given up or ended, and two control planes may be at the same work. So what was
 done, and marked as done, may have been undone since: it is compared with the log again and again.
@@ -31,7 +31,8 @@ class Seen:
     locations: dict[int, dict[str, dict[str, Any]]]  #: by pageserver, then by tenant
     endpoints: dict[str, dict[str, dict[str, Any]]]  #: by compute host, then by id
     timelines: dict[int, dict[str, str]]  #: by safekeeper, the commit LSN of each
-    lost_wal: dict[str, int] = field(default_factory=dict)  #: by timeline, the objects that have vanished from the bucket
+    #: For each timeline, the number of WAL objects that have vanished from the bucket.
+    lost_wal: dict[str, int] = field(default_factory=dict)
     #: The tenants and projects of which a node says something else than at the look before; None when that is not known.
     changed: set[str] | None = None
 

@@ -17,7 +17,7 @@ from neon_services.ground.net import Endpoint as Address
 from neon_services.protocols.links import BROKEN_S, MACHINE, SETTLE_S, Link
 
 PERIOD_S = 0.5
-FRESH_S = 2.5  #: of a witness's answer
+FRESH_S = 2.5  #: a witness's answer counts for this long
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,25 +44,25 @@ class Fault(Enum):
 class Probed:
     """The results of this control plane's probes of one node."""
 
-    down_s: float = 0  #: since it last showed that it works
-    silent_s: float = 0  #: since its machine last reacted, if only by refusing a connection
-    agent_down_s: float = 0  #: since its HTTP API last answered
-    ports: dict[str, int] = field(default_factory=dict)  #: of the endpoints that ran at the last answer
+    down_s: float = 0  #: the time since the node last showed that it works
+    silent_s: float = 0  #: the time since its machine last reacted, if only by refusing a connection
+    agent_down_s: float = 0  #: the time since its HTTP API last answered
+    ports: dict[str, int] = field(default_factory=dict)  #: the ports of the endpoints that were running at its last answer
     standbys: frozenset[str] = frozenset()
     interrupted: frozenset[str] = frozenset()  #: endpoints with scheduled jobs that have ended without a suspension
-    troubles: Mapping[str, str] = field(default_factory=dict)  #: by endpoint, why it does not serve although it runs
+    troubles: Mapping[str, str] = field(default_factory=dict)  #: why each of these running endpoints does not serve
     #: Endpoints that should run although no answer has listed them yet; a probe that is sent after the time decides.
     expected: dict[str, float] = field(default_factory=dict)
     clock_ahead_s: float | None = None  #: the agent's monotonic clock is at most so far ahead of ours
-    up_s: float = float("inf")  #: since it was last found down
+    up_s: float = float("inf")  #: the time since the node was last found down
     is_untried: bool = False  #: a safekeeper that has not answered this process yet
-    refuses: bool = False  #: its machine has refused all connections of the last probe
+    refuses: bool = False  #: the node's machine has refused all connections of the last probe
     fault: Fault | None = None
     fault_s: float = 0
-    links: Mapping[str, Link] = field(default_factory=dict)  #: its last answer as a witness
+    links: Mapping[str, Link] = field(default_factory=dict)  #: the node's last answer as a witness
     links_age_s: float = 0
     links_error: str = ""  #: why its last answer as a witness was of no use
-    entry: int = 0  #: of the log, the highest that a control plane has named to it
+    entry: int = 0  #: the highest entry of the control log that any control plane has named to the node
 
     @property
     def answers(self) -> bool:
@@ -95,7 +95,7 @@ class Probed:
 class Testimony(Enum):
     """The joint opinion of a timeline's safekeepers on whether a node is up."""
 
-    HEARD = auto()  #: it works for them, or at least too few of them miss it
+    HEARD = auto()  #: the safekeepers hear the node, or too few of them miss it
     DOUBTFUL = auto()  #: a majority miss it, but not for long enough yet
     LOST = auto()
     UNPROVEN = auto()  #: none hears it, but too few can tell, so this control plane's own probes have to decide
@@ -148,8 +148,8 @@ class Observations:
     hosts: Mapping[str, Probed]
     pageservers: Mapping[int, Probed]
     safekeepers: Mapping[int, Probed]
-    own_proxies: Iterable[str] = ()  #: those that ask this control plane and can serve
-    age_s: Callable[[float], float] = lambda _: 0  #: of a failover that the log records
+    own_proxies: Iterable[str] = ()  #: the proxies that ask this control plane and can serve
+    age_s: Callable[[float], float] = lambda _: 0  #: returns the age of a failover from its time in the log
 
     @cached_property
     def rows(self) -> dict[str, Mapping[str, Link]]:

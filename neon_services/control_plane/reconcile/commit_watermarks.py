@@ -1,4 +1,4 @@
-"""How far each timeline is committed, noted in the bucket: after a loss of safekeepers that tells how much WAL went with them.
+"""Notes in the bucket how far each timeline is committed, which shows how much WAL is gone after a loss of safekeepers.
 
 Invariants: a note is a lower bound, and is only shown: no decision rests on it. So it is no entry of the log, any control plane
 may replace the object, and a damaged one is begun anew. The history that goes on after a loss uses the lost LSNs again, and its

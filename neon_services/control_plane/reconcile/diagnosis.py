@@ -61,7 +61,7 @@ class Diagnosis:
     of_sources: Callable[[], tuple[list[Problem], list[str]]] = lambda: ([], [])  #: problems and notes
     of_failover: Callable[[], list[Problem]] = list  #: broken links, and work that keeps moving
     of_backups: Callable[[], list[Problem]] = list
-    disk: DiskWatch | None = None  #: of the state directory
+    disk: DiskWatch | None = None  #: watches the disk of the state directory
     behind_broken_links: Callable[[], set[tuple[str, str]]] = set
     _of_proxies: dict[str, AddressNews] = field(default_factory=dict)
     _quiet_until: float = 0

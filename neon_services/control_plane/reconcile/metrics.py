@@ -1,4 +1,4 @@
-"""What cannot be done, and the names that people gave their branches, for whoever looks at metrics of timelines."""
+"""Metrics of the work that the control plane cannot do, and of the names of branches, to label the metrics of timelines."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Which steps are due for a project, and what becomes different in the log when they are done. Pure.
+"""Plans the steps that are due for a project, and the change of the log that follows each. It does no I/O.
 
 Requests may land late, when others have been carried out since, and two control planes may do the same work at once. So nodes
 are asked what they have, and what differs from the log is done again; and what is deleted is deleted once more after a while.
@@ -226,7 +226,7 @@ class _Role(Enum):
 
     JOB = auto()  #: runs an upgrade, fills a branch or follows a source; who has started it ends it
     PAST = auto()  #: reads at a fixed LSN, and has no entry in the log
-    STRAY = auto()  #: its endpoint is deleted, or belongs on another host
+    STRAY = auto()  #: the compute's endpoint is deleted, or belongs on another host
     STANDBY = auto()  #: kept up to date by ``failover.py``
     SERVING = auto()  #: the endpoint itself
 

@@ -1,4 +1,4 @@
-"""Which tenants are to be on another pageserver: pure choices.
+"""Chooses the tenants that should move to another pageserver. It does no I/O.
 
 They leave one that is gone, all at once, and one that an operator drains. A new pageserver gets its share in two ways: *busy*
 tenants move by the WAL that they write, and the others by their number. Both count in proportion to a pageserver's size.
@@ -40,7 +40,7 @@ class Health:
 
     gone: frozenset[int]
     answering: Set[int]
-    doubtful: frozenset[int] = frozenset()  #: not gone yet, and no place to go to either
+    doubtful: frozenset[int] = frozenset()  #: the pageservers that are not lost yet, but must get no tenant
 
 
 def choose_moves(

@@ -25,7 +25,7 @@ class Decision:
     change: Callable[[State], Any]
     alone: bool
     answer: asyncio.Future[Any]
-    result: Any = None  #: of the last attempt, as is the error
+    result: Any = None  #: the result of the last attempt; the error is that attempt's, too
     error: Exception | None = None
 
     def deliver(self, error: Exception | None = None) -> None:

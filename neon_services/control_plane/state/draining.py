@@ -1,4 +1,4 @@
-"""Whether the work of a node has somewhere to go. Pure."""
+"""Checks whether other nodes can take the work of a node that is to be drained. It does no I/O."""
 
 from neon_services.control_plane.state.model import ComputeHost, Missing, Pageserver, Project, Refused, Safekeeper, State
 from neon_services.control_plane.state.placement import usable_compute_hosts

@@ -30,7 +30,7 @@ PERIOD_S = 300.0
 class LogRepair:
     def __init__(self, control_log: ControlLog) -> None:
         self._log = control_log
-        self.problem: str | None = None  #: as of the last check
+        self.problem: str | None = None  #: what the last check has found
         self._valid: set[StoredObject] = set()  # each version of an object is read once
 
     async def run(self) -> None:

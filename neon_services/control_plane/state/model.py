@@ -1,4 +1,4 @@
-"""What the control plane has decided. Plain data: ``log.py`` keeps it, everybody else reads it or alters a draft of it.
+"""The records of the control plane's decisions. ``log.py`` stores them, and other modules read them or alter a draft.
 
 A *project* is a tenant. A *branch* is a name that points to a timeline: restoring a branch puts another timeline under the
 name. An *endpoint* is a compute that may be asleep; whether it runs is not in here, because the compute host knows.
@@ -81,7 +81,7 @@ class Safekeeper(_Part):
     http_port: int
     zone: str = ""
     scheduling: Scheduling = "active"
-    standalone: bool = False  #: while no other safekeeper is registered, it may be the only member of a timeline
+    standalone: bool = False  #: while no other safekeeper is registered, this one may be the only member of a timeline
 
 
 class ComputeHost(_Part):

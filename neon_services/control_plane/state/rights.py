@@ -25,7 +25,7 @@ def grantee(*, user_id: str = "", group: str = "") -> str:
 class Caller:
     """A key, a signed-in user, or both for a personal key."""
 
-    id: str  #: of the key if there is one, else of the user
+    id: str  #: the key's ID if there is a key, and otherwise the user's
     key: ApiKey | None
     user: User | None
     now: float

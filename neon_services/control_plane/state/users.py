@@ -8,7 +8,7 @@ from neon_services.control_plane.state.people import ApiKey, User
 from neon_services.control_plane.state.rights import grantee
 
 USERS_MAX = 5000
-SESSIONS_MAX = 50  #: of one key or user
+SESSIONS_MAX = 50  #: for each key or user
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ KEY = "filled.json"
 
 class Filling(msgspec.Struct, frozen=True):
     request: str  #: a run with the same one continues the work
-    point: int = 0  #: of a mirror
+    point: int = 0  #: the number of the mirror's restore point
     complete: bool = False
 
 

@@ -90,7 +90,8 @@ class ManagementApi:
         self._usage = UsageApi(tenants)
         self._locations = Journal[TenantShardId]()
         self.scrub_days: Callable[[], int] = int
-        self.why_no_bucket: Callable[[float], Awaitable[str]] | None = None  #: takes a timeout
+        #: Returns why the bucket does not answer within the given seconds.
+        self.why_no_bucket: Callable[[float], Awaitable[str]] | None = None
         self.application = make_application()
         if keys is not None:
             self.application.middlewares.append(http_access(keys).middleware())

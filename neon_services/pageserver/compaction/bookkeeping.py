@@ -28,9 +28,9 @@ class Books:
     Apart from the planner, it is used only under ``Timeline.rewrite_layers``.
     """
 
-    lock: threading.Lock  #: of the planner; shared with ancestors and branches, because a layout reads the ancestor's
+    lock: threading.Lock  #: the planner's lock, which ancestors and branches share, because a layout reads its ancestor's
     garbage: GarbageFinder = field(default_factory=GarbageFinder)
-    failing: set[LayerName] = field(default_factory=set)  #: each was the oldest source of a merge that failed
+    failing: set[LayerName] = field(default_factory=set)  #: each of these layers was the oldest source of a merge that failed
     _planner: Planner | None = None
     _seen: LayerTree[LayerMetadata] = field(default_factory=LayerTree)
     _records_read: int = 0

@@ -38,8 +38,8 @@ class Partition:
 
     key_start: int
     key_end: int
-    image_lsn: Lsn = INVALID_LSN  #: of the newest image of this timeline; invalid without one
-    image_bytes: int = 0  #: of the newest image, which may be an ancestor's
+    image_lsn: Lsn = INVALID_LSN  #: the LSN of this timeline's newest image; invalid if there is none
+    image_bytes: int = 0  #: the size of the newest image, which may be an ancestor's
     deltas: list[SizedLayer] = field(default_factory=list)  #: above the image, oldest first
 
     @property
@@ -59,7 +59,7 @@ class Layout:
     def __init__(self, layers: Iterable[SizedLayer] = (), ancestor: "Layout | None" = None) -> None:
         self.ancestor = ancestor
         self.level0: dict[LayerName, int] = {}
-        self.edges: list[int] = []  #: of the partitions, in order
+        self.edges: list[int] = []  #: the keys between the partitions, in order
         self.stacks: list[KeyRange] = []  #: in order
         #: Ranges of live layers at which something has changed, and keys near which it has; the planner empties both.
         self.changed_ranges: set[KeyRange] = set()

@@ -33,7 +33,7 @@ _JOINED_MIN = 8  #: partitions are joined when so many neighbours together are s
 _MERGED_MAX = 4  #: times the size of an image: so much of level 0 at most is merged at a time
 _MERGED_LAYERS_MAX = 256  #: a merge has a block of each in memory, and reads it again and again when there are too many
 _SIMILAR = 4  #: a delta is merged with newer ones unless it is so many times larger than all of them
-_IMAGE_FOR_MERGE = 0.75  #: of an image: deltas that are so large get a new one in place of a merge
+_IMAGE_FOR_MERGE = 0.75  #: deltas of this fraction of their image's size get a new image instead of a merge
 _BYTES_PER_RECORD = 64  #: rewriting so much of a layer file costs about as much as applying one record
 RECORDS_READ_MIN = 100_000  #: fewer are not worth another object in the bucket
 
@@ -43,7 +43,7 @@ class MergeLayers:
     """A step that rewrites the rows of some deltas, listed oldest first, as one delta between each two edges."""
 
     sources: tuple[LayerName, ...]
-    edges: tuple[int, ...]  #: of partitions, and of the stacks below
+    edges: tuple[int, ...]  #: the boundaries of the partitions, and of the stacks below them
     #: The number of partitions between each two edges, if ``grouped`` is to join neighbours.
     widths: tuple[int, ...] = ()
 
@@ -81,7 +81,7 @@ class CreateImages:
     key_start: int
     key_end: int
     lsn: Lsn
-    source_bytes: int  #: of the layers that they are made from
+    source_bytes: int  #: the size of the layers from which the images are made
 
 
 Step = MergeLayers | CreateImages

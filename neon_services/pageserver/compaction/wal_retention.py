@@ -1,4 +1,4 @@
-"""From where on a timeline's WAL must stay in object storage, although its pages are in layers."""
+"""Computes the LSN from which a timeline's WAL must stay in object storage, although its pages are in layers."""
 
 import logging
 

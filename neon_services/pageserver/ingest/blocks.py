@@ -34,7 +34,7 @@ class BlockRefs:
 
     tags: list[RelTag]  #: the distinct forks
     numbers: dict[RelTag, int]  #: their places in ``tags``
-    group: IndexArray  #: per reference the number of its fork
+    group: IndexArray  #: for each reference, the number of its fork
     rows: "_PageRows"
 
 

@@ -1,4 +1,4 @@
-"""What can be known of a batch of WAL without the timeline, so that a thread finds it while the batch before is ingested."""
+"""Sorts a batch of WAL as far as that needs no timeline, so that a thread can do it while the previous batch is ingested."""
 
 from dataclasses import replace
 
@@ -29,7 +29,7 @@ class SortedBatch:
         self.plain = rare[is_plain]  #: the commits and aborts that go in bulk
         self.special = rare[~are_page_images(records) & ~is_plain]  #: the records that must be looked at one by one
         new_xids = _rows_of_new_xids(batch.records["xid"])
-        self.new_xids = new_xids[~np.isin(new_xids, self.special)]  #: those of the others that begin a transaction
+        self.new_xids = new_xids[~np.isin(new_xids, self.special)]  #: the numbers of the other records that begin a transaction
 
 
 def _rows_of_new_xids(xids: U32Array) -> IndexArray:

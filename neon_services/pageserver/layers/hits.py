@@ -1,4 +1,4 @@
-"""What a layer found for a set of keys: rows in columns, without their bytes."""
+"""The rows that a layer has found for a set of keys, as arrays and without the values' bytes."""
 
 from dataclasses import dataclass
 from typing import Any, Protocol

@@ -79,9 +79,9 @@ class LayerEnvironment:
     """The resources that all layers of the process share."""
 
     cache: LruCache
-    threads: Executor  #: for reads that wait for the disk
-    writers: Executor  #: for writing layer files, which takes long: reads must not stand behind it
-    rewriters: Executor  #: for merging layers, which takes longer
+    threads: Executor  #: the threads for reads that wait for the disk
+    writers: Executor  #: the threads that write layer files, which takes so long that reads must not queue behind it
+    rewriters: Executor  #: the threads that merge layers, which takes longer still
     remote: RemoteStorage | None = None
     sync: bool = True
     disk: Disk = REAL_DISK
@@ -91,7 +91,7 @@ class LayerEnvironment:
     downloads: int = 0
     downloaded_bytes: int = 0
     damaged: int = 0  #: local files that failed a check and were given up
-    remote_reads: int = 0  #: that remote storage has answered
+    remote_reads: int = 0  #: the number of reads that remote storage has answered
     has_unanswered_read: bool = False  #: remote storage has answered no read since the last one was sent
     request_bytes: int = 1 << 20  #: what remote storage delivers in the time that a request takes
     read_ahead: Chunks = field(default_factory=Chunks)

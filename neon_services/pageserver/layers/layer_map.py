@@ -134,7 +134,7 @@ class LayerMap:
     def __init__(self, environment: LayerEnvironment, directory: Path, owner: LayerOwner) -> None:
         self.environment = environment
         self.directory = directory
-        self.owner = owner  #: of the layers that are written here and now
+        self.owner = owner  #: the owner of the layers that this process writes from now on
         self.view = LayerView({})
         #: The same for an index. It keeps no layer alive, which would delay that layer's deletion.
         self.listing = LayerTree[LayerMetadata]()

@@ -13,7 +13,7 @@ from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.published import fields
 from neon_services.pageserver.layers.values import U8Array
 
-ROW_BYTES = 24  #: of memory, when about every second row has a new key
+ROW_BYTES = 24  #: the memory for each row, when about every second row has a new key
 
 
 class _Columns(ctypes.Structure):

@@ -13,7 +13,7 @@ from neon_services.pageserver.layers.reader import LayerFile
 from neon_services.pageserver.layers.rows import Rows, values_of
 from neon_services.pageserver.layers.values import U8Array
 
-_INDEX_ROWS = 1 << 19  #: in memory at a time, of all layers together, but at least one block of each
+_INDEX_ROWS = 1 << 19  #: the rows that are in memory at a time for all layers together, but at least one block of each
 _COPIED_BYTES_MIN = 256 << 10
 _FILLED = 0.9  #: the rest of a copied block is values of other rows
 _BLOCK_SHIFT = np.uint64(32)

@@ -1,4 +1,4 @@
-"""Who writes layers and indexes: the names of their objects carry it, so two writers never write the same object."""
+"""Identifies the writer of layers and indexes. Object names contain it, so two writers never write the same object."""
 
 from dataclasses import dataclass
 

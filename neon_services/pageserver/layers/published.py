@@ -34,7 +34,7 @@ class Published:
     def __init__(self, structure: ctypes.Structure, field: str) -> None:
         self._structure = structure
         self._address = ctypes.addressof(structure) + getattr(type(structure), field).offset
-        self.owner: object = None  #: of the memory that the field points to
+        self.owner: object = None  #: the object that keeps the memory alive to which the field points
 
     def set(self, value: int, owner: object = None) -> None:
         """Store a number, or an address together with an object that keeps all memory behind it alive."""

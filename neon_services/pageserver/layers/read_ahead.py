@@ -18,7 +18,7 @@ from neon_services.pageserver.layers.lru_cache import LruCache
 
 log = logging.getLogger(__name__)
 
-REQUESTS_MAX = 4  #: of the process at a time, on a small host
+REQUESTS_MAX = 4  #: how many requests the process sends at a time on a small host
 _CHUNKS_AHEAD = 4  # of one stream
 _STREAMS = 8  # of one layer: its index and its data, for several scans
 _READS_MIN = 3
@@ -28,7 +28,7 @@ class Chunks:
     """The process-wide cache of chunks that have been read ahead or are being downloaded."""
 
     def __init__(self, requests_max: int = REQUESTS_MAX) -> None:
-        self.requests_max = requests_max  #: at a time
+        self.requests_max = requests_max  #: how many requests may be open at a time
         self.tasks = LruCache(requests_max * _CHUNKS_AHEAD)
         self.running: set[asyncio.Task[bytes | None]] = set()
 

@@ -42,9 +42,9 @@ class RemoteLayerFile(LayerFile):
         self._key = key
         self._gap_bytes = 0
         self._ahead: ReadAhead | None = None
-        self.requests = 0  #: that reads have waited for
+        self.requests = 0  #: the number of requests that reads have waited for
         self._overlapping = 0  # of those: sent together with another one
-        self.received_bytes = 0  #: by those
+        self.received_bytes = 0  #: the bytes that those requests have received
 
     @classmethod
     async def open_remote(

@@ -40,7 +40,7 @@ class ThreadResources:
         self.cache_bytes = cache_bytes
         self.redo = redo
         self.values = self._new_cache(cache_bytes // _VALUES_SHARE)  #: address of the cache of reconstructed pages
-        self.blocks = self._new_cache(cache_bytes - cache_bytes // _VALUES_SHARE)  #: and of decompressed blocks
+        self.blocks = self._new_cache(cache_bytes - cache_bytes // _VALUES_SHARE)  #: the cache of decompressed blocks
         #: A verification passes over all index blocks of a layer once, which must not push out those of queries.
         self.scratch, self.no_values = self._new_cache(_SCRATCH_BYTES), self._new_cache(0)
         #: One timeline gets so many of ``threads`` at a time, so that it cannot take all of them.

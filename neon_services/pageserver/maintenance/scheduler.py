@@ -1,4 +1,4 @@
-"""Looks after the layers of all timelines: merges and images soon after they are due, forgetting now and then.
+"""Schedules the maintenance of all timelines: merges and images soon after they are due, and garbage collection at times.
 
 Invariants: timelines take turns, one step each, so a busy one does not keep the others waiting, nor does one that fails: it is
 tried again later and later. A timeline whose layers are as they were when there was nothing to do costs next to nothing.
@@ -67,7 +67,7 @@ class Housekeeper:
     tenants: Callable[[], Iterable[Tenant]]
     _cares: dict[Timeline, _Care] = field(default_factory=dict)
     _steps: dict[Timeline, asyncio.Task[bool]] = field(default_factory=dict)
-    busy: Callable[[], Iterable[Timeline]] | None = None  #: those that ingest WAL; None: any may
+    busy: Callable[[], Iterable[Timeline]] | None = None  #: returns the timelines that ingest WAL; None means that any may
     _tenant_of: dict[Timeline, Tenant] = field(default_factory=dict)
     _unfinished: set[Timeline] = field(default_factory=set)
     _scan_at: float = 0.0

@@ -32,10 +32,10 @@ _BEHIND = "~"  # follows every name
 class Position:
     """The progress of a scrub pass: everything up to this layer has been checked."""
 
-    began_s: float = 0.0  #: since 1970; 0: no pass has begun
+    began_s: float = 0.0  #: when the pass began, in seconds since 1970; 0 before the first pass
     timeline: str = ""
     layer: str = ""
-    resume_s: float = 0.0  #: since 1970; until then the byte budget is spent
+    resume_s: float = 0.0  #: the byte budget is spent until this time, in seconds since 1970
 
     @classmethod
     def load(cls, path: Path) -> "Position":
@@ -68,11 +68,11 @@ class Scrubber:
     """Checks these timelines, one after the other."""
 
     timelines: Callable[[], Iterable[Timeline]]
-    path: Path  #: of the file that remembers the position
+    path: Path  #: the file that stores the position
     period_s: float
     pace: Pace
     position: Position = field(default_factory=Position)
-    bytes_per_period: int = 0  #: of layers, each of which is downloaded once; 0: no limit
+    bytes_per_period: int = 0  #: how many bytes of layers it checks, each of which it downloads once; 0 is no limit
 
     def _total_bytes(self) -> int:
         return sum(timeline.layer_map.view.stored_bytes for timeline in self.timelines())

@@ -110,8 +110,8 @@ class BasebackupOptions:
     full: bool = False
     previous_lsn: Lsn | None = None  #: fullbackup: what the caller says that the record before was
     lazy_xact: bool = False  #: see slru_pages.LAZY_XACT
-    catalog_pages: bool = True  #: of a skeleton; a compute that adopts its earlier files has them
-    catalogs_only: bool = False  #: of a full one: see protocols/major_upgrade.py
+    catalog_pages: bool = True  #: whether a skeleton includes them; a compute that adopts its earlier files has them already
+    catalogs_only: bool = False  #: limits a full basebackup to the catalogs; see protocols/major_upgrade.py
     packed_statistics: bool = False  #: the client unpacks them (protocols/packed_statistics.py)
 
 

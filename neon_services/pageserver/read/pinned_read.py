@@ -1,4 +1,4 @@
-"""What one read gives to its calls of C: the layers that it began with, and whatever a call has said that it lacks.
+"""Holds the layers that a read began with, and loads whatever its calls into C report as missing.
 
 C never waits for the bucket. It names the layers that are not open and the blocks that it cannot read; they are fetched here,
 by range and all at once, and the call is repeated. A block of a local file that fails its checksum comes the same way, which

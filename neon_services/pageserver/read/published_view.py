@@ -47,7 +47,7 @@ class _Table(NamedTuple):
     """A node of the tree of layers. The tree keeps the tables of its children alive."""
 
     entries: np.ndarray
-    own_entry: tuple[int, ...]  #: in the table of its parent
+    own_entry: tuple[int, ...]  #: this node's entry in the table of its parent
 
 
 def _entry(name: LayerName, layer: Layer) -> tuple[int, ...]:

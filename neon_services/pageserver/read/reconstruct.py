@@ -1,4 +1,4 @@
-"""From the rows that a read collected to values: base image plus records in LSN order.
+"""Reconstructs values from the rows that a read has collected, by applying the records to the base image in LSN order.
 
 Invariant: a key whose history is a single image never touches the redo helper. Postgres records of many keys go to the helper
 in one batch; functional records (native_records.py) are applied in process. Both may alternate within one key's history, as on

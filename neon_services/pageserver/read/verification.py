@@ -41,7 +41,7 @@ from neon_services.pageserver.read.probes import Snapshot
 from neon_services.pageserver.read.reconstruct import RedoFailed
 from neon_services.pageserver.read.thread_reads import Source, are_pages
 
-SAMPLE_EVERY = 128  #: of so many keys, one is compared by its bytes
+SAMPLE_EVERY = 128  #: one of this many keys is compared byte by byte
 _SAMPLE_MIN, _SAMPLE_MAX = 4, 256  # for each new layer
 _SHORTCUTS_TIMEOUT_S = 30.0  # in a flush, which must not wait for the bucket
 _ROUTES_AT_A_TIME = 1 << 16

@@ -67,7 +67,8 @@ class IndexPart:
     archived_at: str | None = None
     extra: dict[str, Any] = field(default_factory=dict)  #: fields that are not ours to interpret: kept as they are
     leased_lsns: tuple[Lsn, ...] = ()  #: below the cutoff, and kept for computes that read at them
-    wal_arrivals: tuple[tuple[Lsn, int], ...] = ()  #: up to where WAL was here at a time, in seconds since 1970
+    #: Pairs of an LSN and the time by which the WAL up to it had arrived, in seconds since 1970.
+    wal_arrivals: tuple[tuple[Lsn, int], ...] = ()
     has_wide_deltas: bool = False  #: see compaction/partitions.py
     lists: tuple[str, ...] = field(default=(), compare=False)  #: the names of those that it was read from or uploaded with
     #: Not stored. An upload puts the layers into lists if it would have to name more itself; 0: never.

@@ -1,4 +1,4 @@
-"""All tenant shards on this node: attach, change, detach, start and stop.
+"""Attaches, reconfigures, detaches, starts and stops the tenant shards of this node.
 
 Invariant: at most one change of a tenant shard is under way at a time; a second one gets 409. ``config-v1`` is on disk before
 the tenant acts on it, so a restart never works with an older generation than one it has already used.
@@ -48,7 +48,7 @@ class TenantManager:
         self.tenants: dict[TenantShardId, Tenant] = {}
         self.secondaries: dict[TenantShardId, LocationConf] = {}
         self.downloads = Downloads(node.remote, self._disk)
-        self.copies: dict[TenantShardId, Secondary] = {}  #: of each secondary
+        self.copies: dict[TenantShardId, Secondary] = {}  #: the layer copies of each secondary location
         self.starting = False  #: True from outside until ``start``: nobody knows yet which tenants are here
         self.stopping = False
 

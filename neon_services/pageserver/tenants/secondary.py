@@ -29,7 +29,7 @@ from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)
 
-IDLE_S = 86400.0  #: without a heatmap for so long, the copies are deleted
+IDLE_S = 86400.0  #: the copies are deleted after this long without a heatmap
 _DOWNLOADED = Counter("pageserver_secondary_downloaded_bytes", "Bytes of layers that secondary locations have downloaded")
 
 
@@ -37,7 +37,7 @@ class HotLayer(Struct):
     """One row of a heatmap."""
 
     timeline_id: str
-    name: str  #: of the local file, with its generation
+    name: str  #: the local file's name, with its generation
     size: Annotated[int, Meta(ge=0)]
 
 
@@ -71,7 +71,7 @@ class Downloads:
     def __init__(self, remote: RemoteStorage, disk: Disk) -> None:
         self.remote, self.disk = remote, disk
         self.turn = asyncio.Lock()
-        self.has_room: Callable[[int], bool] = lambda _: True  #: for so many more bytes
+        self.has_room: Callable[[int], bool] = lambda _: True  #: returns whether the disk has room for that many more bytes
 
 
 class Secondary:

@@ -49,13 +49,14 @@ class NodeResources:
     """The resources that all tenants of the process share."""
 
     environment: LayerEnvironment
-    reconstructor: Callable[[TenantId, int], Reconstructor]  #: by tenant and Postgres major
+    reconstructor: Callable[[TenantId, int], Reconstructor]  #: returns the reconstructor for a tenant and a Postgres major
     remote: RemoteStorage
     services: TimelineServices
     node_conf: dict[str, Any] = field(default_factory=dict)
-    needs_validation: bool = False  #: there is a control plane that may give a tenant to another node
+    needs_validation: bool = False  #: a control plane exists, and may give a tenant to another node
     loads: Admission = field(default_factory=lambda: Admission(8))  #: more at once would only delay the reads of clients
-    indexes_at_once: int = 16  #: of one tenant; a timeline that a compute asks for waits until these are read
+    #: How many indexes of one tenant are read at a time; a timeline that a compute asks for waits for those.
+    indexes_at_once: int = 16
 
 
 class TenantTimelines:

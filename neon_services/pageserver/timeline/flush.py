@@ -26,7 +26,7 @@ from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
 
 log = logging.getLogger(__name__)
 
-LAYERS_AT_A_TIME = min(4, usable_cores())  #: of one timeline, if they are large
+LAYERS_AT_A_TIME = min(4, usable_cores())  #: how many large layers of one timeline are written at a time
 _LARGE_BYTES = 32 << 20
 
 

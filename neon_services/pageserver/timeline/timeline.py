@@ -80,7 +80,7 @@ class TimelineResources:
 
     environment: LayerEnvironment
     reconstructor: Reconstructor
-    directory: Path  #: of the timeline's layer files
+    directory: Path  #: the directory of the timeline's layer files
     conf: TenantConf = field(default_factory=TenantConf)
     needs_validation: bool = False  #: a control plane may have given the tenant to another node
 
@@ -120,7 +120,8 @@ class Timeline:
         self.has_wide_deltas = index.has_wide_deltas
         #: Of a timeline that takes the WAL of an outside Postgres, or did so. No compute may write to it.
         self.origin: Origin | None = msgspec.convert(index.extra.get(_ORIGIN), Origin | None)
-        self.planned_steps: deque[Any] = deque()  #: of compaction, which hold until something else rewrites layers
+        #: Compaction's next steps, which stay valid until something else rewrites layers.
+        self.planned_steps: deque[Any] = deque()
         self.relations = Relations(self)
         self.wal_source: WalSource | None = None
         #: Called when somebody begins to wait for WAL while there is no source.

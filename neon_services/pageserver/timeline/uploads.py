@@ -40,7 +40,7 @@ class TimelineUploads:
         #: The keys of objects that a scrub could not repair, each "missing" or "corrupt".
         self.lost: dict[str, str] = {}
         self.on_wrong_index: Callable[[VerificationFailed], None] = lambda _: None
-        self.index_lists: tuple[str, ...] = ()  #: that the index in remote storage names
+        self.index_lists: tuple[str, ...] = ()  #: the layer lists that the index in remote storage names
 
     # -- positions
 

@@ -22,7 +22,7 @@ class WalArrivals:
     """Notes that all WAL up to an LSN was here at a time. Times are seconds since 1970, given by the caller."""
 
     def __init__(self, notes: Iterable[tuple[Lsn, int]] = ()) -> None:
-        self.notes = list(notes)  #: by LSN
+        self.notes = list(notes)  #: sorted by LSN
         self._newest_commit: tuple[float, float] | None = None  # and since when it is known
 
     @property

@@ -72,7 +72,7 @@ class _Answer:
     results: list[Result]
     room: int
     turn: Turn | None = None  #: what it needs to grow beyond SMALL_BYTES
-    waiting: "asyncio.Task[None] | None" = None  #: for that turn
+    waiting: "asyncio.Task[None] | None" = None  #: the task that waits for ``turn``
     current: Result = field(default_factory=Result)
     error: dict[str, str] | None = None
 

@@ -33,7 +33,7 @@ class Backend:
 
     def __init__(self, compute: Compute, channel: Channel, first: tuple[bytes, bytes]) -> None:
         self.compute, self.channel = compute, channel
-        self.key = b""  #: for cancel requests
+        self.key = b""  #: the key for cancel requests
         self.secret = ""  #: what Postgres has checked the password with, if it has agreed to a kept session
         self.statuses: dict[bytes, bytes] = {}  #: the last ParameterStatus message of each name
         self._unread = [first]

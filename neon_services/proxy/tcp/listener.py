@@ -65,7 +65,7 @@ _TLS_HANDSHAKE = 22  # the first byte of a client that begins with TLS at once
 class _Client:
     channel: Channel
     address: str
-    certificate: bytes  #: that it sees if its TLS ends here; empty in the clear
+    certificate: bytes  #: the certificate that the client sees if its TLS ends here; empty without TLS
     held: ExitStack
 
 

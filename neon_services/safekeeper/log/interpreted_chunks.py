@@ -1,4 +1,4 @@
-"""Where senders of interpreted WAL get it from: pieces of a timeline's WAL, read, decoded and interpreted.
+"""Reads, decodes and interprets pieces of a timeline's WAL for the senders of interpreted WAL.
 
 A chunk begins where a record ends and has at least one record; it ends with the last record that is complete at the next
 multiple of 128 KiB, or at the end of what may be read. So readers that follow the same WAL from different positions meet, at

@@ -1,4 +1,4 @@
-"""What is uploaded is checked first: a segment that is short, or whose bytes are not WAL, never becomes an object.
+"""Checks a segment before its upload, so that one that is short or is not WAL never becomes an object.
 
 The bytes that are checked are the bytes that are sent: they are read once, into memory.
 """

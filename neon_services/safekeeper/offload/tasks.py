@@ -1,4 +1,4 @@
-"""What a safekeeper does with object storage in the background, for every timeline: when each piece of work begins and ends.
+"""Starts and ends the background tasks in which a safekeeper works with object storage for each timeline.
 
 Invariant: per timeline at most one task of each kind runs. The decisions are made whenever the manager looks at the timeline,
 from its state at that moment; the tasks themselves look again before they change anything that cannot be undone.

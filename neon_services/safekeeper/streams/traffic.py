@@ -1,4 +1,4 @@
-"""How many bytes went over the WAL port, by who was at the other end: the metric ``safekeeper_pg_io_bytes_total``.
+"""Counts the bytes on the WAL port by the kind of peer, for the metric ``safekeeper_pg_io_bytes_total``.
 
 Invariant: nothing is added up while bytes flow; connections count for themselves, and their counts are asked for when somebody
 reads the metrics, and once more when they end. Names that clients choose make no more than ``MAX_LABELS`` label sets.

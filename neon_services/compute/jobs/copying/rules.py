@@ -1,4 +1,4 @@
-"""Which rule a column has. Pure.
+"""Finds the masking rule that applies to a column. It does no I/O.
 
 Invariants: every stored column has a rule, and every rule without a wildcard has a column. Otherwise a misspelt name would
 leave its column to a wildcard, unmasked.

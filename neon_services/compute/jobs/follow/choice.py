@@ -57,7 +57,7 @@ class Situation:
     order: Order
     pg_version: int
     end_lsn: int
-    streams_from: HostStatus | None  #: as it was when the stream began
+    streams_from: HostStatus | None  #: the status that the host had when the stream began
     source_has_shut_down: bool
     is_stalled: bool  #: the safekeepers take no WAL
 

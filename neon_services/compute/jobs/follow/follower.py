@@ -1,4 +1,4 @@
-"""What all tasks of a follower have in common."""
+"""The base class of a follower's tasks."""
 
 import abc
 import logging

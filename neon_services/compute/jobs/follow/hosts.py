@@ -47,7 +47,7 @@ class HostStatus:
     history: History = field(default_factory=list)
     lsn: int = 0  #: the end of its WAL
     is_standby: bool = False
-    has_primary: bool = False  #: it is a standby that receives WAL
+    has_primary: bool = False  #: the host is a standby that receives WAL
     slot_lsn: int = 0  #: 0 without a valid slot
     settings: dict[str, str] | None = None
     logins: Logins | None = None

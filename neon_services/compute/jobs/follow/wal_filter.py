@@ -31,7 +31,8 @@ class Passed:
     start_lsn: Lsn
     wal: bytes
     refusal: str = ""  #: why nothing may follow it
-    file_copies: tuple[tuple[int, int], ...] = ()  #: of databases: the end of the record before, and the template's OID
+    #: For each copy of a database's files, the end of the record before it, and the template's OID.
+    file_copies: tuple[tuple[int, int], ...] = ()
 
     def until(self, lsn: int, refusal: str) -> "Passed":
         return Passed(self.start_lsn, self.wal[: max(0, lsn - self.start_lsn)], refusal)

@@ -1,4 +1,4 @@
-"""What committed transactions have written to the heap of one database, in columns.
+"""Collects, as arrays, what committed transactions have written to the tables of one database.
 
 Invariant: a write counts at the commit of its top transaction, and only if that names its subtransaction.
 """

@@ -15,7 +15,7 @@ from neon_services.compute.jobs.history.past import Objection, Past, Table, quot
 from neon_services.compute.sessions import column
 from neon_services.protocols.row_history import ChangedTable, Row, RowChange
 
-ROWS_MAX = 5_000_000  #: that are compared of one table
+ROWS_MAX = 5_000_000  #: the most rows of one table that are compared
 _BLOCKS_AT_ONCE, _ROWS_AT_ONCE = 2000, 500
 _DIGEST = np.dtype([("block", ">u4"), ("item", ">u2"), ("row", "S12"), ("key", "S12")])
 _ROW_DIGEST = """tidsend(t.ctid) || substr(sha256(textsend(ROW({row})::text)), 1, 12)
@@ -102,12 +102,12 @@ class Difference:
         """Prepare the comparison. ``common`` has the numbers that mean the same column on both sides."""
         self.before, self.after = before, after
         self.gap = ""  #: why changed rows may be missing
-        self.most_updated = self.most_deleted = self.most_rekeyed = math.inf  #: by the WAL
+        self.most_updated = self.most_deleted = self.most_rekeyed = math.inf  #: upper bounds, taken from the WAL
         self.has_new_keys = False  #: an undo has seen a row whose key an update has changed
-        self.lost_keys = 0  #: then, the rows that are gone or have another key
+        self.lost_keys = 0  #: if ``has_new_keys``, the number of rows that are gone or have another key
         self.is_measured = False
-        self.has_one_file = False  #: with the same columns, so a row changes only with its page
-        self.blocks: np.ndarray | None = None  #: those that can differ, if that is known
+        self.has_one_file = False  #: both sides have the same file and columns, so a row changes only with its page
+        self.blocks: np.ndarray | None = None  #: the blocks that can differ, or None if that is unknown
         self.foreign = np.zeros(0, np.int64)  #: the row versions to ignore, each as block << 16 | item
         renamed = {one.number: one.name for one in after.table.columns if one.number in common} if after.table else {}
         keys = []

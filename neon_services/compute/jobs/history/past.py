@@ -90,13 +90,14 @@ class Table(msgspec.Struct, frozen=True):
     file: int
     schema: str
     name: str
-    label: str  #: for SQL, too
+    label: str  #: the name for messages, which is also valid in SQL
     is_logged: bool
     ancestors: tuple[str, ...]
     columns: tuple[Column, ...]
     key: tuple[int, ...]
-    parents: tuple[str, ...]  #: by inheritance, as a hypertable is of its chunks; ``ancestors`` are those of a partition
-    extension: str | None  #: that it is a member of
+    #: The tables that it inherits from, such as a chunk's hypertable; a partition has ``ancestors`` instead.
+    parents: tuple[str, ...]
+    extension: str | None  #: the extension to which the table belongs
     has_row_security: bool = False
 
     @property

@@ -14,8 +14,8 @@ from neon_services.compute.jobs.history.comparison import Pages
 
 @dataclass(slots=True)
 class Run:
-    start: int  #: of its first commit record
-    end: int  #: of its last one
+    start: int  #: the LSN of the run's first commit record
+    end: int  #: the LSN of the run's last commit record
     pages: Pages = field(default_factory=Pages)
     commits: set[tuple[int, int]] = field(default_factory=set)  #: xid and LSN
 

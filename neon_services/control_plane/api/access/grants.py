@@ -16,7 +16,7 @@ from neon_services.control_plane.state.rights import grantee
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
 
-GRANTS_MAX = 500  #: of a project
+GRANTS_MAX = 500  #: for each project
 
 
 class GrantBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -23,7 +23,7 @@ from neon_services.control_plane.state.secrets import api_key_hash, new_api_key
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
 
-PERSONAL_KEYS_MAX = 100  #: of a user
+PERSONAL_KEYS_MAX = 100  #: for each user
 SAVE_USES_S = 300.0
 _EXPIRED_KEPT_S = 30 * 86400  # so that its user finds out why it is refused
 

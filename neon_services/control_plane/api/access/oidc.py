@@ -22,7 +22,7 @@ from neon_services.control_plane.state.model import Refused
 from neon_services.control_plane.state.users import Identity
 from neon_services.protocols.oidc_settings import OidcSettings, is_private
 
-GROUPS_MAX = 1000  #: of a user
+GROUPS_MAX = 1000  #: for each user
 _ALGORITHMS = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"]
 _TIMEOUT_S = 8.0  # of one request; a sign-in makes four, and the proxy waits 30 s for a GET
 _DISCOVERY_LIFE_S = 60.0

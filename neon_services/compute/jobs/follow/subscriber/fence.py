@@ -31,7 +31,7 @@ class Writers:
     read_only: dict[str, bool]  #: the setting of roles, and under the empty name that of the database
     sessions: list[tuple[int, bool, bool, str]]  #: pid, has written, cannot be ended, description
     prepared: list[str]
-    version: list[str]  #: of the settings, which may have been off between two readings
+    version: list[str]  #: the settings' version, which shows whether they have changed between two readings
 
     def refusal(self) -> str:
         """Return the obstacle that making the database read-only would not remove, or ""."""

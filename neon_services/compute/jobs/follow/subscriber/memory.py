@@ -42,7 +42,7 @@ class Memory(HeldBack, msgspec.Struct):
     schema: str = ""  #: a digest of the source's schema when it was copied; an earlier release kept none
     published: str = ""  #: a digest of the publication when the copy was complete
     own_schema: str = ""  #: a digest of the schema here at that time
-    verified_lsn: int = 0  #: up to this LSN of the branch, its rows were applied under the source's schema
+    verified_lsn: int = 0  #: up to this LSN, the branch's rows were applied under the source's schema
     is_stepwise: bool = False  #: the source has unreplicated data, so only the ends of steps are states that it had
     outdated: str = ""  #: why only a fresh copy can go on
     roles: dict[str, str] = {}  #: names by the source's OID

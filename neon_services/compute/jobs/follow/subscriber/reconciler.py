@@ -86,7 +86,7 @@ class Reconciler:
         self.steps = Steps(follower.primary_login)
         self.delay = ""  #: why the last round has verified nothing, although nothing is wrong
         self.tables: dict[str, Table] = {}  #: the source's
-        self.versions: dict[str, str] | None = None  #: of all tables, while the copy is complete and not outdated
+        self.versions: dict[str, str] | None = None  #: each table's version; None unless the copy is complete and not outdated
         self._costs_s = 0.0, 0.0
 
     @property

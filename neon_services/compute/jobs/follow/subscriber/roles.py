@@ -66,7 +66,7 @@ _ROUNDS = 3  # a new owner, or a revocation that cascades, changes other facts
 class Roles:
     """The source's roles, and the facts about them that a copy must match."""
 
-    names: dict[str, str]  #: by OID
+    names: dict[str, str]  #: each role's name by its OID
     facts: dict[str, str]
 
 

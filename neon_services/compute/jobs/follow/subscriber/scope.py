@@ -1,4 +1,4 @@
-"""What of a source is left out: by the user's wish, because it is the provider's, and because it depends on either."""
+"""Finds the objects of a source that are not copied: those that the user excludes, the provider's, and their dependents."""
 
 import re
 from dataclasses import dataclass
@@ -62,10 +62,10 @@ FROM (SELECT true AS is_gone, * FROM gone UNION ALL SELECT false, * FROM needing
 
 @dataclass(frozen=True, slots=True)
 class Object:
-    is_excluded: bool  #: else it depends on one that is
+    is_excluded: bool  #: if false, the object is left out because it depends on an excluded one
     oid: int
     kind: str
-    names: list[str]  #: from the schema on
+    names: list[str]  #: the parts of the qualified name, beginning with the schema
     description: str
     is_foreign_key: bool
 

@@ -1,4 +1,4 @@
-"""What the catalog says of a table: how its values travel, and which constraints its rows must meet."""
+"""Reads from the catalog how a table's values are converted to text and back, and which constraints its rows must meet."""
 
 from typing import TypeVar
 
@@ -108,12 +108,12 @@ class Attribute(msgspec.Struct, frozen=True):
     modifier: int
     base: str  #: the type without its domains and its length, a cast to which would hide an index
     collation: str  #: a COLLATE clause, or empty
-    parts: tuple[str, ...]  #: all types inside it
+    parts: tuple[str, ...]  #: all types that occur inside the column's type
     has_binary_form: bool
     is_required: bool
     checks: tuple[tuple[str, str], ...]  #: the name and expression of each check of its domains
     generated: str | None  #: the expression
-    constant: str | None  #: its default, if that is a constant
+    constant: str | None  #: the column's default, if that is a constant
     has_default: bool
     is_identity: bool  #: GENERATED ALWAYS
 
@@ -138,9 +138,9 @@ class Unique(msgspec.Struct):
     condition: str
     parts: list[str]
     operators: list[str]
-    key: list[int]  #: its columns, if it can find a row
-    numbers: list[int]  #: all columns that it uses
-    is_gone: bool = False  #: it was the key at the mistake. Now it has no index, and several rows can have one value.
+    key: list[int]  #: the index's columns, if they can identify a row
+    numbers: list[int]  #: the numbers of all columns that the index uses
+    is_gone: bool = False  #: the index was the key at the mistake and has been dropped, so several rows can now have one value
 
 
 class Check(msgspec.Struct, array_like=True):
@@ -169,7 +169,7 @@ class ForeignKey(msgspec.Struct, frozen=True):
     operators: tuple[str, ...]
     parent_operators: tuple[str, ...]
     collations: tuple[str, ...]  #: the parent's COLLATE clauses, where the child has another collation
-    acts_on_update: bool  #: it is not NO ACTION
+    acts_on_update: bool  #: its ON UPDATE action is another one than NO ACTION
     acts_on_delete: bool
     is_full: bool  #: MATCH FULL
 
@@ -179,7 +179,7 @@ class Switch(msgspec.Struct, array_like=True):
 
     kind: str
     name: str
-    firing: str  #: under which session_replication_role: O for the origin, R for replicas, A for always
+    firing: str  #: the session_replication_role under which it fires: O for the origin, R for replicas, A for always
     on_insert: bool
     on_update: bool
     on_delete: bool

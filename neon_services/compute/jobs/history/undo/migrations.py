@@ -1,4 +1,4 @@
-"""What DDL since the mistake means for a table's undo: which table, key and columns stand for those of that time."""
+"""Maps the table, key and columns at the time of the mistake to the present ones, which later DDL may have changed."""
 
 from msgspec.structs import replace
 

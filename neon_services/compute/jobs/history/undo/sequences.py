@@ -47,7 +47,7 @@ def is_behind(label: str, last: str) -> str:
 
 class Sequences:
     def __init__(self) -> None:
-        self.restarted: dict[str, int] = {}  #: by their present names, how far each had come
+        self.restarted: dict[str, int] = {}  #: by each sequence's present name, the value that it had reached
 
     async def add(self, before: Past, after: Past, present: Past, names: Sequence[str]) -> None:
         """Note the sequences that were restarted, which gives them a new file.

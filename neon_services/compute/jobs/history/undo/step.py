@@ -161,7 +161,7 @@ class Step:
     decision: Decision
     may_skip: bool
     fire_triggers: bool
-    is_batch: bool = False  #: then it gives up soon if a lock is taken
+    is_batch: bool = False  #: a step of a batch gives up soon if another session holds a lock
 
     def sql(self) -> str:
         targets = self.decision.targets

@@ -48,7 +48,7 @@ def all_of(conditions: Iterable[str]) -> str:
 @dataclass(slots=True)
 class Target:
     number: int
-    table: Table  #: as it is now, or was before it was dropped
+    table: Table  #: the table as it is now, or as it was before it was dropped
     attributes: list[Attribute]
     fields: dict[str, Attribute]  #: the columns that the images have, by their names then
     rules: Rules
@@ -58,16 +58,16 @@ class Target:
     is_dropped: bool = False
     lacks_schema: bool = False
     types: dict[int, UserType] = field(default_factory=dict)
-    runs: int = 0  #: with images
-    unpaired_updates: float = 0  #: at most so many show as a deleted and an inserted row
-    lost_keys: int = 0  #: if an update has changed a key, the rows that are gone or have another key
+    runs: int = 0  #: the number of runs that have row images for this table
+    unpaired_updates: float = 0  #: at most this many updates appear as a deleted and an inserted row
+    lost_keys: int = 0  #: if an update has changed a key, the number of rows that are gone or have another key
     has_reused_keys: bool = False  #: the mistake has deleted rows, and restarted a sequence that may give their keys
     counts: UndoneTable = field(default_factory=lambda: UndoneTable(""))
     pages: int = 0
-    first_oid: int = 0  #: of the table before the mistake
+    first_oid: int = 0  #: the table's OID before the mistake
     has_updates: bool = False  #: the mistake may have updated rows, also in columns that are not fields
     has_deletions: bool = False  #: the mistake may have deleted rows, also those whose keys it has used again
-    doubts: list[str] = field(default_factory=list)  #: those that hold whatever the changes are
+    doubts: list[str] = field(default_factory=list)  #: the doubts that apply whichever rows are changed
     succession: str = ""  #: the doubt if this is another table, which has taken that one's name since
     lost: list[str] = field(default_factory=list)  #: the columns of that time that no column stores now
     filled: list[Attribute] = field(default_factory=list)  #: the newer columns that a migration may have filled

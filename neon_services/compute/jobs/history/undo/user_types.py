@@ -26,7 +26,7 @@ class UserType(msgspec.Struct, array_like=True):
     oid: int
     label: str
     names: list[str]
-    enum_labels: set[tuple[int, str]]  #: each with its OID, which rows store
+    enum_labels: set[tuple[int, str]]  #: each label with its OID, which is what rows store
     attributes: set[int]
 
 
