@@ -139,7 +139,7 @@ class ProposerChild:
         self.donor_term = 0  # of whoever led before it, and wrote the end of the log
         self.retry = False  # it has ended, and a new election is in order: nobody is known to lead instead
         self.reason: str | None = None
-        #: It gave way to another compute.
+        #: The walproposer has given way to another compute.
         self.superseded = False
         #: Done when the process has ended, whatever the reason.
         self.ended: asyncio.Future[int] = loop.create_future()

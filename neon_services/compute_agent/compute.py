@@ -110,7 +110,7 @@ class Compute:
         self.error: str | None = None
         self.dropped = ""  #: what its clean stop could not keep
         self._error_code = ""  # of a start that has failed
-        #: Of the catalog changes in its specification, as of its last answer.
+        #: The outcomes of the catalog changes in its specification, as of its last answer.
         self.outcomes: dict[str, Outcome] | None = None
         self.figures: dict[str, float] = {}  #: the figures from compute_ctl's last answer
         self.stale_indexes = ""  #: the report on stale indexes from that answer

@@ -23,7 +23,7 @@ from neon_services.protocols.extensions import library_of, workers_of
 _TIMEOUT_S = 60.0
 _PRELOAD = "shared_preload_libraries"
 _SENDER_TIMEOUT_MIN_MS = 10_000
-#: For the check's own statement. Postgres validates an option also when a later one replaces it.
+#: The settings that the check's own statement needs. Postgres validates an option also when a later one replaces it.
 _OVERRIDES = {
     **dict.fromkeys(("statement_timeout", "transaction_timeout", "lock_timeout"), "0"),
     "log_min_messages": "warning",

@@ -18,7 +18,7 @@ from neon_services.ground.supervision import supervise
 log = logging.getLogger(__name__)
 
 PARKED = "pgdata.parked"  # in an endpoint's directory
-#: Of the disk, whichever is less. Twice what running computes keep free, so that parked files give way first.
+#: The smaller of these stays free on the disk. It is twice what computes keep free, so that parked files give way first.
 FREE_SHARE, FREE_BYTES = 0.5, 8 << 30
 _PREFIX = "_parked."
 _LOOK_EVERY_S = 1.0

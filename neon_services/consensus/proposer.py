@@ -99,7 +99,7 @@ class Member:
     #: Generation of the configuration that the member answered our greeting with.
     generation: int = 0
     term: int = 0
-    #: It promised our term in the present campaign, on whatever connection.
+    #: The member has promised our term in the present campaign, on whatever connection.
     promised: bool = False
     vote: VoteResponse | None = None
     start_lsn: Lsn = INVALID_LSN

@@ -35,7 +35,7 @@ _Id = TypeVar("_Id", TenantId, TimelineId)
 
 ALGORITHM = "EdDSA"
 MAX_TOKEN_BYTES = 8192
-#: For storage tokens; Neon's services allow the same.
+#: How far the clock may be off when a storage token is checked. Neon's services allow the same.
 LEEWAY_S = 60.0
 MAX_KEY_FILE_BYTES = 64 * 1024
 OPEN_SUFFIX = ".open"

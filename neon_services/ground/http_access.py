@@ -26,7 +26,7 @@ class Needs(Enum):
     SERVICE = auto()  #: a token of the service's own scope
 
 
-#: By method and path, as the router has it.
+#: What each route needs, by its method and its path as the router has it.
 Table = Mapping[tuple[str, str], Needs]
 
 

@@ -41,7 +41,7 @@ LIBRARIES = Path(os.environ.get("NEON_LIB_DIR") or (REPOSITORY / "build" / "lib"
 #: Postgres refuses to run as root: when root starts the services, they run as this user.
 USER = "postgres"
 AS_USER: dict[str, Any] = {"user": USER, "group": USER, "extra_groups": []} if os.geteuid() == 0 else {}
-#: In the environment of each process: the directory that it belongs to.
+#: This variable in each process's environment names the directory that the process belongs to.
 _MARK = "NEON_LOCAL_DIRECTORY"
 
 

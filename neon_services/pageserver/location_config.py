@@ -70,7 +70,7 @@ TENANT_CONF: dict[str, tuple[str, Any]] = {
     "basebackup_cache_enabled": (BOOL, False),
 }
 
-#: Those that something reads; the others are refused where people write them, in pageserver.toml.
+#: The settings that have an effect. The others are refused in pageserver.toml, where people write them.
 TENANT_CONF_IN_EFFECT = frozenset(
     {
         "checkpoint_distance",

@@ -92,7 +92,7 @@ class Settings:
     wait_lsn_timeout_s: float
     wal_redo_timeout_s: float
     page_cache_bytes: int
-    #: For WAL that is not in layer files yet, of all timelines together.
+    #: The memory of all timelines together for WAL that is not in layer files yet.
     layer_memory_bytes: int
     disk_limits: DiskLimits
     #: How long one check of all layers takes at least, here and in the bucket; 0: there is none.

@@ -20,7 +20,7 @@ class Command(msgspec.Struct, omit_defaults=True):
     project: _Text = ""  #: the project as the operator has named it
     options: Annotated[list[_Text], msgspec.Meta(max_length=50)] = []  #: the names of the options, without their values
     outcome: Literal["", "succeeded", "refused", "failed"] = ""
-    #: From the answer to the report of its beginning.
+    #: The ID with which the control plane has answered the report of the command's beginning.
     event_id: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
     event_project: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9-]{1,60}\Z")] | None = None
 

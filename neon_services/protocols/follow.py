@@ -21,7 +21,7 @@ from neon_services.protocols.major_upgrade import STORED_FILE
 ORIGIN_FILE = "neon.origin"
 #: An aux file that marks the data of a source. Its branches inherit it.
 FOLLOWED = "neon.followed"
-#: In a basebackup of such data that lack cloud_admin: the name of a superuser of the source.
+#: If such data lack cloud_admin, this file in their basebackup names a superuser of the source.
 SUPERUSER_FILE = "neon.superuser"
 #: What the first copy stores. The source's configuration files and keys go no further than the follower.
 COPIED_FILE = re.compile(f"{STORED_FILE.pattern}|pg_twophase/[0-9A-F]{{8,16}}|pg_commit_ts/[0-9A-F]{{1,5}}")

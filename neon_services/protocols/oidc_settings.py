@@ -23,7 +23,7 @@ class OidcSettings(msgspec.Struct, forbid_unknown_fields=True):
     scopes: list[str] = msgspec.field(default_factory=lambda: ["openid", "profile", "email"])
     groups_claim: str = "groups"
     admin_groups: list[str] = []
-    #: With either, only their members and those of ``admin_groups`` sign in.
+    #: If this or the next list is set, only the users that they name and those of ``admin_groups`` sign in.
     allowed_groups: list[str] = []
     allowed_domains: list[str] = []
     ca_certificate: str = ""  #: PEM; "": the system's

@@ -63,7 +63,7 @@ class Timeline(TimelineStorage):
         self.removed_segment = 0  # the highest segment that is not here any more
         self.removed_offloaded_below = 0  # segments with lower numbers are not in object storage any more
         self.lost_objects: list[str] = []  # WAL that has vanished from object storage, and is not on this disk
-        #: Its WAL in object storage; None when this safekeeper has none.
+        #: The timeline's WAL in object storage; None when this safekeeper has none.
         self.remote: RemoteWal | None = None
         #: Why no WAL is accepted at the moment; None when it is. Read for every message of a proposer.
         self.wal_refusal: str | None = None

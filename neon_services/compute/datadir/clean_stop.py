@@ -53,7 +53,7 @@ log = logging.getLogger(__name__)
 KEEP_TIMEOUT_S = 30.0  # for the quorum to take one piece
 FREE_SPACE_TIMEOUT_S = 10.0
 PIECE_BYTES = 4 << 20
-#: Of all forks together. Each stop writes them and each start reads them, so an endpoint with more stays awake.
+#: The limit for all unlogged forks together. Each stop writes them and each start reads them, so more keep an endpoint awake.
 UNLOGGED_MAX_BYTES = 64 << 20
 FREE_SPACE_MAX_PAGES = 8192  # maps of about 250 GB of tables that have changed since the start
 

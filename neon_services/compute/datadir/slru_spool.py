@@ -16,7 +16,7 @@ from neon_services.ground.errors import ProtocolViolation
 
 SLRU_SEGMENT = re.compile(r"(pg_xact|pg_commit_ts|pg_multixact/members|pg_multixact/offsets)/[0-9A-F]{1,15}")
 RELATION_FILE = re.compile(r"(global|base/\d+)/\d+(_init|_fsm|_vm)?(\.\d+)?")
-#: In the spool, the directory of such files. Each has the name of its member, with "-" for "/".
+#: The spool's directory for large files. Each has the name of its member, with "-" for "/".
 LARGE_FILES = "neon.large_files"
 _SEGMENT_BYTES_MAX = 32 * 8192
 _BLOCK = tarfile.BLOCKSIZE

@@ -28,7 +28,7 @@ class Progress:
     proposer_pid: int | None
     commit_lsn: int
     has_waiting_commits: bool
-    #: Of compute_ctl's own query that Postgres has not answered yet; None between two.
+    #: The number of compute_ctl's own query that Postgres has not answered yet; None between two queries.
     query_number: int | None
 
 

@@ -34,7 +34,7 @@ class Masking(Struct):
     approved_columns: str | None = None  #: the digests of the columns that the approved rules cover
     covered_columns: str | None = None  #: the digests of the columns that rules from an earlier request cover
     refreshes: str = ""
-    #: For that: of the finished copy's ID and catalog, the change of a draft that takes the place of ending the filling.
+    #: For a refresh: takes the finished copy's ID and catalog, and returns the change that replaces ``end_filling``.
     prepare: Callable[[str, Catalog], Awaitable[Callable[[Project], None]]] | None = None
 
 

@@ -65,7 +65,7 @@ def _with_field(name: str, kind: Any) -> Any:
     return msgspec.defstruct(name, [(name, kind)])
 
 
-#: By the last part of the path.
+#: The type of each route's answer, by the last part of its path.
 _ANSWERS = {
     "collations": CollationReport,
     "logs": LogPage,

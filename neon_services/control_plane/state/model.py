@@ -289,7 +289,7 @@ class Endpoint(_Part):
     version: int = 0
     told_version: int = 0
     restart_version: int = 0
-    #: Not 0: it is no client's, and exists until then at most, to change roles or databases of a branch without an endpoint.
+    #: If set, the endpoint is internal and exists until then at most. It changes the catalog of a branch that has none.
     internal_until: float = 0
     read_only: bool = False  # a replica
     pooler_enabled: bool = False
@@ -396,7 +396,7 @@ class Project(_Part):
     departed: dict[str, str] = {}
     operations: dict[str, Operation] = {}
     preload: Preload | None = None  # None: the defaults
-    #: Not 0: a client has deleted it. Its data stay until then, and its endpoints are set aside.
+    #: If set, a client has deleted the project. Its data stay until then, and its endpoints are set aside.
     recoverable_until: float = 0
     recovery_window_s: int = RECOVERY_WINDOW_S  # from that deletion until then
     deleted_endpoints: dict[str, Endpoint] = {}

@@ -5,7 +5,7 @@ from typing import Literal
 import msgspec
 
 ProjectRole = Literal["viewer", "developer", "owner"]
-#: In ascending order. A member is any caller that has authenticated; an admin administers the cluster.
+#: The levels, in ascending order. A member is any caller that has authenticated; an admin administers the cluster.
 Level = Literal["member", "viewer", "developer", "owner", "admin"]
 
 

@@ -45,7 +45,7 @@ class ThreadResources:
         self.scratch, self.no_values = self._new_cache(_SCRATCH_BYTES), self._new_cache(0)
         #: One timeline gets so many of ``threads`` at a time, so that it cannot take all of them.
         self.threads_per_timeline = max(2, usable_cores())
-        #: For batches of reads. Most connections have a thread of their own (page_service/threads.py).
+        #: The threads for batches of reads. Most connections have a thread of their own (page_service/threads.py).
         self.threads = ThreadPoolExecutor(4 * self.threads_per_timeline, thread_name_prefix="page-batches")
         self.compaction_threads = ThreadPoolExecutor(
             max(2, self.threads_per_timeline // 2), "page-images", initializer=os.nice, initargs=(_COMPACTION_NICENESS,)

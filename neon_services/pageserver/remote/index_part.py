@@ -38,15 +38,15 @@ from neon_services.pageserver.remote.layer_lists import apply_entries, apply_lis
 log = logging.getLogger(__name__)
 
 INDEX_VERSION = 15
-#: Of a timeline with wide deltas, which the compaction of a release up to 0.3.0 would corrupt. Such a release refuses this
-#: version, because the metadata have another key.
+#: The version for a timeline with wide deltas, which the compaction of a release up to 0.3.0 would corrupt. Such a release
+#: refuses this version, because the metadata have another key.
 WIDE_INDEX_VERSION = 16
 #: The same with most layers in lists (layer_lists.py). Code that knows none refuses it, because ``layer_metadata`` is missing.
 LISTS_INDEX_VERSION = 17
 _METADATA = {INDEX_VERSION: "metadata_bytes", WIDE_INDEX_VERSION: "timeline_metadata", LISTS_INDEX_VERSION: "timeline_metadata"}
 DELETED = b'{"deleted": '  #: how the mark begins that takes the place of a deleted timeline's index
 _LARGE_INDEX_BYTES = 32 << 10  # is parsed in a thread
-#: With more, one listing of all objects of a tenant is likely to be faster than one for each timeline.
+#: With more timelines, one listing of all objects of a tenant is likely to be faster than one for each timeline.
 FEW_TIMELINES = 32
 _PARALLEL_REQUESTS = 8
 

@@ -118,7 +118,7 @@ class Timeline:
         )
         self.tidied_lsns: tuple[Lsn, ...] = ()  #: what was forgotten, received and flushed when housekeeping last read pages
         self.has_wide_deltas = index.has_wide_deltas
-        #: Of a timeline that takes the WAL of an outside Postgres, or did so. No compute may write to it.
+        #: Set if the timeline takes the WAL of an outside Postgres, or did so. No compute may write to it.
         self.origin: Origin | None = msgspec.convert(index.extra.get(_ORIGIN), Origin | None)
         #: Compaction's next steps, which stay valid until something else rewrites layers.
         self.planned_steps: deque[Any] = deque()

@@ -43,7 +43,7 @@ _library = bind_native(
 _PARAMETER = b"neon_proxy.session"
 _NO_OBSTACLE, _CLOSED, _TORN = 0, -1, -2
 _ADMIN_SHUTDOWN, _CONNECTION_FAILURE = "57P01", "08006"
-#: From 1, as in neon_native/proxy/marks.h.
+#: The obstacles are numbered from 1, as in neon_native/proxy/marks.h.
 _OBSTACLES = (
     ("in_flight", "a statement or transaction was in progress, and its outcome is unknown"),
     ("too_large", "its prepared statements and settings are too large"),
@@ -61,7 +61,7 @@ _OBSTACLES = (
     ("other_defaults", "ALTER ROLE or ALTER DATABASE has changed its default settings"),
     ("state", "it could not set its role or one of its settings again; the endpoint's log says why"),
 )
-#: Those of postgres_ext/neon/sessions. A tenant must not be able to invent labels.
+#: The refusals that postgres_ext/neon/sessions gives. A tenant must not be able to invent labels.
 _REFUSALS = ("other_version", "other_data", "other_defaults", "unlogged_tables", "idle_timeout")
 
 _LEADER_PATIENCE_S = 2.0

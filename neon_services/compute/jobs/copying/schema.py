@@ -69,7 +69,7 @@ class Schema:
     populated: dict[int, str]  #: materialized views
     has_public: bool
     harmless_routines: dict[int, list[str]] = field(default_factory=dict)
-    #: Those that other tables refer to, and whether one inherits from it.
+    #: The extensions' tables that other tables refer to, each with whether a table inherits from it.
     extension_tables: dict[str, bool] = field(default_factory=dict)
     hypertables: Hypertables = field(default_factory=Hypertables)
 

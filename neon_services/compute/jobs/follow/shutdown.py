@@ -11,7 +11,7 @@ from neon_services.compute.jobs.follow.hosts import HostStatus
 from neon_services.protocols.follow import TEXT_MAX
 from neon_services.source.sessions import SourceError, column, connect
 
-#: For a standby to notice, or for a cutover right after the machine was powered off.
+#: A seen shutdown counts this long, so that a standby can notice it, or a cutover can follow a power-off.
 _GRACE_S = 10.0
 _STOP_IT = "stop its primary with a fast shutdown"
 _DATABASES = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 ORDER BY oid"

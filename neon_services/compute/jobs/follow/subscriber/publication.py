@@ -41,7 +41,7 @@ HAS_LARGE_OBJECTS = "NOT " + _IS_EXCLUDED.format("'pg_largeobject'::regclass")  
 _PUBLISHED = "c.oid IN (SELECT prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE pubname = %s)"
 _IDENTITY = """FROM pg_index WHERE indrelid = c.oid AND indisvalid AND indimmediate
     AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END"""
-#: Those about replica identities would break writes at the source once it publishes the tables.
+#: What prevents following. A table without a replica identity would refuse writes at the source once it is published.
 _REFUSALS = {
     "are hypertables or their chunks, which logical replication cannot copy: follow physically, or exclude them": (
         f"""{TABLES} AND (relname ~ '^_hyper_[0-9]+_[0-9]+_chunk$'
@@ -146,7 +146,7 @@ SELECT pg_current_wal_flush_lsn()::text, pg_current_wal_insert_lsn()::text, rest
 WHERE slot_name = %s AND wal_status <> 'lost'
 """
 _MAY_EMIT = "SELECT bool_and(has_function_privilege(oid, 'EXECUTE')) FROM pg_proc WHERE proname = 'pg_logical_emit_message'"
-#: For sessions on both sides, whose answers are compared as text.
+#: Sessions on both sides get these settings, because their answers are compared as text.
 SPELLING = "SET quote_all_identifiers = off; SET standard_conforming_strings = on; SET datestyle = ISO; SET timezone = UTC"
 _SEQUENCES, _SEQUENCES_AT_ONCE = f"SELECT name FROM ({UNREPLICATED}) c WHERE relkind = 'S'", 200
 #: A commit is streamed before other sessions see it, and it can stay so for as long as a synchronous standby is slow.

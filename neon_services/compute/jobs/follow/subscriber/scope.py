@@ -8,7 +8,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.protocols.follow import Exclusions, name_pattern
 from neon_services.source.sessions import Session, column, rows
 
-#: By a role that only this provider has.
+#: Each provider's objects, by the name of a role that only this provider has.
 _PROVIDERS = {
     "supabase_auth_admin": Exclusions(
         [
@@ -33,7 +33,7 @@ _PROVIDERS = {
 }
 #: These have the customer's data, which only the customer may leave behind. The functions of auth stay for the policies.
 _OF_CUSTOMERS = {"supabase_auth_admin": Exclusions(["storage", "vault"], ["auth.*"])}
-#: It exists in only one database of a server, and has the customer's jobs.
+#: pg_cron exists in only one database of a server, and has the customer's jobs.
 _OF_ALL_CUSTOMERS = Exclusions(extensions=["pg_cron"])
 _NAMED = """
 SELECT 'schema' AS kind, tableoid AS class, oid, nspname::text AS name FROM pg_namespace WHERE nspname ~ %s

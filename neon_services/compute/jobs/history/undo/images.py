@@ -11,7 +11,7 @@ from neon_services.compute.jobs.history.undo.catalog import Attribute
 from neon_services.compute.jobs.history.undo.step import SEARCH_PATH
 from neon_services.compute.jobs.history.undo.text import literal
 
-#: For a session that reads images. Even a scan needs the user's search path, if an index has a function that relies on it.
+#: Prepares a session that reads images. Even a scan needs the user's search path, if an index's function relies on it.
 PREPARING = f"SELECT pg_catalog.set_config('search_path', {SEARCH_PATH}, false), set_config('enable_seqscan', 'off', false)"
 _BLOCKS_AT_ONCE = 1000  # the compute's cache keeps them from the search until their rows are read
 _VERSION = np.dtype([("block", ">u4"), ("item", ">u2"), ("xmin", ">u4")])

@@ -19,7 +19,7 @@ _ADVANCE = """IF {may_advance} THEN
   PERFORM pg_catalog.setval(seqrelid, {last}) {is_behind};
 ELSE RAISE WARNING 'this role may not advance sequence %', {name};
 END IF;"""
-#: Those that a column owns or takes its default from, also by way of the partitioned table.
+#: The sequences that a column owns or takes its default from, also by way of the partitioned table.
 OF_COLUMN = """
 SELECT (pg_catalog.pg_identify_object('pg_class'::regclass, s.seqrelid, 0)).identity
 FROM pg_sequence s JOIN pg_class c ON c.oid = s.seqrelid
