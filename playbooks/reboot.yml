@@ -70,7 +70,9 @@
 
     - name: Reboot the host and wait for its services
       when:
-        - cluster_machine.leader or (cluster_machine.instances | length == 0 and monitoring_enabled | default(cluster_defaults.monitoring_enabled) | bool) # it only watches
+        # A host without instances only runs the monitoring.
+        - cluster_machine.leader
+          or (cluster_machine.instances | length == 0 and monitoring_enabled | default(cluster_defaults.monitoring_enabled) | bool)
         - __reboot_required.stat.exists or not reboot_when_required | default(false) | bool
       block:
         # Running services survive the removal of their Python, so only the reboot would show it.

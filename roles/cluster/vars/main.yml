@@ -44,7 +44,8 @@ __cluster_backups:
   secret_key: "{{ backup_s3_secret_key | default('', true) }}"
   ca_certificate: "{{ backup_s3_ca_certificate | default('', true) }}"
 __cluster_alertmanagers: >-
-  {{ monitoring_alertmanagers | default([], true) | neon_list if 'monitoring' in group_names and monitoring_enabled | default(cluster_defaults.monitoring_enabled) | bool else [] }}
+  {{ monitoring_alertmanagers | default([], true) | neon_list
+     if 'monitoring' in group_names and monitoring_enabled | default(cluster_defaults.monitoring_enabled) | bool else [] }}
 __cluster_issuer: "{{ control_plane_oidc_issuer | default('', true) if 'control_plane' in group_names else '' }}"
 __cluster_outages: >-
   {{ dict(ansible_play_hosts | zip(ansible_play_hosts | map('extract', hostvars, '__cluster_outside')))
