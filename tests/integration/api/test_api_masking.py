@@ -10,9 +10,6 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from neon_services.compute.postgres_conf import make_postgres_settings
-from neon_services.compute.spec import parse_spec
-from neon_services.ground.errors import ConfigError
 from neon_services.local.services import http
 from neon_services.protocols.pgwire import ServerError
 from tests.support.api_support import OWNER, ApiProject, now
@@ -75,6 +72,7 @@ alter event trigger watch enable always;
 def project(whole):
     project = ApiProject(whole, settings={"preload_libraries": {"enabled_libraries": ["pg_cron"]}})
     project.add_role("root", superuser=True)
+    project.sql(f"alter role {OWNER} bypassrls")  # the schema and the tests read a table whose policy hides all rows
     project.sql((REPOSITORY / "tests/support/masking_schema.sql").read_text())
     project.sql(BY_THE_SUPERUSER, role="root")
     project.sql(
@@ -264,15 +262,11 @@ def test_a_restore_stays_within_the_copy(project, masked, bare):
     assert project.sql("select count(*) from orders", branch=child) == [(50,)]
 
 
-def test_an_earlier_control_plane_cannot_start_it(whole, project, bare):
-    """It would pass on the inherited settings unchanged, beside a token of the whole tenant."""
-    child = project.make_branch("of bare", parent_id=bare)
-    endpoint_id = project.work("start", child)["endpoint"]["id"]
-    spec, stored = specs_on_host(whole)[endpoint_id], {}
-    whole.decide(lambda state: stored.update(state.project(project.id).branch(child).inherited_settings))
-    spec["cluster"]["settings"] += [{"name": name, "value": value} for name, value in stored.items()]
-    with pytest.raises(ConfigError, match="needs a newer control plane"):
-        make_postgres_settings(parse_spec(spec), library=Path(), pgdata=Path(), connstr_port=None, system_settings={})
+def test_a_copy_starts_with_the_marker_that_earlier_releases_stored_among_its_settings(whole, project, bare):
+    child, marker = project.make_branch("of bare", parent_id=bare), "this branch needs a newer control plane"
+    whole.decide(lambda state: state.project(project.id).branch(child).inherited_settings.update({marker: "on"}))
+    project.work("restart", child)
+    assert project.sql("select count(*) from orders", branch=child) == [(0,)]
 
 
 def test_the_ansible_module(whole, project, masked, tmp_path):

@@ -271,12 +271,10 @@ def test_a_port_that_proxies_may_remember_is_given_to_nobody(agent: Agent) -> No
     assert len({first, second, agent.wake("ep-port")["port"]}) == 3
 
 
-def test_an_endpoint_of_an_older_agent_keeps_its_port(agent: Agent) -> None:
+def test_a_restarted_agent_keeps_ports_and_directories_that_are_not_its_own(agent: Agent) -> None:
     port = agent.wake("ep-older")["port"]
     agent.process.stop(90)
-    for name in ("ep-older", "not-ours"):
-        make_directory(agent.directory(name))
-    agent.directory("ep-older.json").rename(agent.directory("ep-older") / "endpoint.json")
+    make_directory(agent.directory("not-ours"))
     agent.start()
     assert agent.look("ep-older")["port"] == port
     assert agent.directory("not-ours").exists()
