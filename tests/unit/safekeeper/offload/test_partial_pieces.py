@@ -194,7 +194,7 @@ async def upload(base):
     timelines = Timelines(base / "data", 1, sync=False)
     timelines.storage = LocalFsStorage(base / "bucket")
     timelines.load()
-    await back_up_partial(timelines.get(TenantTimelineId(TenantId(b"t" * 16), TimelineId(b"l" * 16))))
+    await partial_backup.back_up_partial(timelines.get(TenantTimelineId(TenantId(b"t" * 16), TimelineId(b"l" * 16))))
 
 asyncio.run(upload(Path(sys.argv[1])))
 """
