@@ -229,4 +229,4 @@ def _add_project(state: State, wish: Import, project_id: str, endpoint_id: str) 
     if _is_decided(state, wish):
         raise Refused(409, f"a later import of {wish.name!r} has replaced this one")
     ids = project_id, new_id("br-"), endpoint_id
-    return add_imported_project(state, _project(state, wish), ids, wish.timeline_id, wish.settings, wish.survey, wish.libraries)
+    return add_imported_project(state, _project(state, wish), ids, wish.timeline_id, wish.settings, wish.libraries)

@@ -9,8 +9,8 @@ from neon_services.ground.validation import about
 INDEXES_MAX = 10_000  #: the most indexes that one report names
 REPORT_BYTES_MAX = 16 << 20  #: the limit of a report's JSON
 CHECK_TIMEOUT_S = 30.0
-#: Unless this setting is off, a primary rebuilds the indexes that have a mismatch when it starts. Imports with a mismatch
-#: set it to on, because their data have no record of the libraries that sorted them.
+#: Unless this setting is off, a primary rebuilds the indexes that have a mismatch when it starts, and a read-only
+#: compute plans without them (postgres_ext/neon/outdated_indexes.c).
 REBUILD_SETTING = "neon_collations.rebuild_indexes"
 # pg_depend omits built-in collations, so the query reads the indexes themselves. 100 is the OID of the default collation,
 # by which jsonb compares its strings.

@@ -165,6 +165,8 @@ _PG_init(void)
 	neon_hide_secrets();
 	neon_hide_logged_secrets();
 	neon_guard_standby();
+	if (neon_is_standby)
+		neon_omit_outdated_indexes();
 	neon_hold_logins();
 	neon_gate_tcp();
 	neon_keep_sessions();

@@ -27,6 +27,9 @@ extern PGDLLEXPORT void neon_worker_main(Datum arg);
 extern void neon_guard_standby(void);
 extern void neon_flush_standby(void);
 
+/* ---- outdated_indexes.c: a read-only compute avoids the indexes of another collation version */
+extern void neon_omit_outdated_indexes(void);
+
 /* ---- hold.c: nothing acts on the data before compute_ctl has run its first SQL */
 extern void neon_hold_logins(void);
 extern void neon_hold_workers(void);

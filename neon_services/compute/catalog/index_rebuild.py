@@ -30,7 +30,7 @@ WHERE stored IS DISTINCT FROM actual AND c.relkind = 'i' AND c.relpersistence <>
 """
 _HAS_MISMATCH = f"{IN_USE} SELECT 1 FROM versions WHERE stored IS DISTINCT FROM actual"
 _DATABASES = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"
-_OTHER_DEFAULT = "FROM pg_database WHERE datallowconn AND datcollversion <> pg_database_collation_actual_version(oid)"
+_HAS_USER_OBJECTS = "FROM pg_control_checkpoint() WHERE next_oid >= 16384"  # as of the start, if no checkpoint has followed
 # Swedish has rules of its own, so its version includes that of ICU's locale data.
 _ICU_VERSION = "SELECT pg_collation_actual_version(oid) FROM pg_collation WHERE collname = 'sv-x-icu' AND oid < 16384"
 _INVALIDATE = "UPDATE pg_index SET indisvalid = false WHERE indexrelid = ANY(%s::regclass[]) RETURNING 1"
@@ -42,18 +42,18 @@ class IndexRebuild:
     def __init__(self) -> None:
         self._due: list[tuple[Session, list[str]]] = []
 
-    async def lock(self, server: Server, *, is_imported: bool) -> bool:
+    async def lock(self, server: Server) -> bool:
         """Lock the tables of outdated indexes, and return whether the next start must look again. Raises NeonError.
 
-        A start visits the databases only if the version of glibc or ICU is another than the one in the ledger. New data and
-        those of earlier releases have none there. Then the shared catalog tells whether a visit is worth its time.
+        A start visits the databases only if the version of glibc or ICU is another than the one in the ledger. The first
+        start of a new project has no version there either, but it needs no visit.
         """
         try:
             async with await server.connect() as admin:
                 ledger, icu = await read_ledger(admin), await column(admin, _ICU_VERSION)
                 if ledger.sorted_by == (libraries := " ".join([str(os.confstr("CS_GNU_LIBC_VERSION")), *icu])):
                     return False
-                may_differ = bool(ledger.sorted_by) or is_imported or await exists(admin, _OTHER_DEFAULT)
+                may_differ = bool(ledger.sorted_by) or await exists(admin, _HAS_USER_OBJECTS)
                 names = await column(admin, _DATABASES) if may_differ else []
                 is_unsettled = any([await self._visit(server, name) for name in names if NOT_UTF8 not in name])
                 await write_ledger(admin, replace(ledger, sorted_by="unknown" if is_unsettled else libraries))

@@ -432,8 +432,8 @@ class ComputeNode:
         problem = None
         if is_held or not self.times.adopted:  # else only the privileges are left to check, as the last run has done
             problem = await self._changes.apply(self.spec.catalog_changes, new_branch, runs_jobs=runs_jobs)
-        rebuild, is_imported = IndexRebuild(), self.spec.setting(REBUILD_SETTING) == "on"
-        if has_mismatch := rebuilds and await rebuild.lock(self.server, is_imported=is_imported):
+        rebuild = IndexRebuild()
+        if has_mismatch := rebuilds and await rebuild.lock(self.server):
             self._spawn("the rebuild of indexes", rebuild.run)
         self._parks = self.options.park and problem is None and not has_mismatch  # the next start has to try again
         hold.unlink(missing_ok=True)

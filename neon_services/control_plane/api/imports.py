@@ -12,7 +12,6 @@ from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES, P
 from neon_services.control_plane.state.limits import is_harmless
 from neon_services.control_plane.state.model import Branch, Preload, Project, Refused, State, Timeline
 from neon_services.control_plane.state.placement import choose_safekeepers
-from neon_services.protocols.collations import REBUILD_SETTING
 from neon_services.protocols.follow import Consent, Logins, Survey
 from neon_services.source.consent import judge_source, unnamed
 
@@ -79,7 +78,7 @@ def check_source(logins: Logins | None, survey: Survey | None, consent: Consent)
     return warnings
 
 
-def take_settings(project: Project, branch_id: str, old: dict[str, str], new: dict[str, str], survey: Survey | None) -> None:
+def take_settings(project: Project, branch_id: str, old: dict[str, str], new: dict[str, str]) -> None:
     """Replace a source's ``old`` settings in a draft. A value that differs from those is the owner's, and stays.
 
     Owners may not choose every setting of an endpoint. The branch has the other ones, and hands them to its children.
@@ -92,8 +91,6 @@ def take_settings(project: Project, branch_id: str, old: dict[str, str], new: di
 
     branch, defaults = project.branch(branch_id), project.endpoint_defaults
     branch.inherited_settings = updated(branch.inherited_settings, harmless=False)
-    if survey is not None and survey.mismatches:
-        branch.inherited_settings[REBUILD_SETTING] = "on"
     project.endpoint_defaults = defaults | {"pg_settings": updated(defaults.get("pg_settings", {}), harmless=True)}
     for endpoint in project.endpoints_of(branch_id).values():
         endpoint.pg_settings = updated(endpoint.pg_settings, harmless=True)
@@ -110,7 +107,6 @@ def add_imported_project(
     ids: tuple[str, str, str],
     timeline: str,
     settings: dict[str, str],
-    survey: Survey | None,
     libraries: list[str],
 ) -> Branch:
     """Add an imported project to a draft, and return its branch.
@@ -125,7 +121,7 @@ def add_imported_project(
     project.preload = Preload(libraries=libraries) if libraries else None
     project.timelines[timeline] = Timeline(safekeepers=choose_safekeepers(state), created_at=now)
     project.branches[branch_id] = Branch(name="main", timeline=timeline, created_at=now, updated_at=now, default=True)
-    take_settings(project, branch_id, {}, settings, survey)
+    take_settings(project, branch_id, {}, settings)
     state.projects[project_id] = project
     add_endpoint(state, project, endpoint_id, branch_id)
     return project.branches[branch_id]

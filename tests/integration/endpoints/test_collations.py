@@ -1,5 +1,6 @@
 """Indexes of another collation version, by the API and the metric. The tests change the stored version, not the host's."""
 
+import re
 import urllib.request
 
 import psycopg
@@ -108,6 +109,53 @@ def test_a_start_with_other_libraries_rebuilds_the_indexes(new_project):
     project.api("PATCH", f"{project.path}/endpoints/{project.endpoint()['id']}", {"endpoint": {"settings": settings}})
     move_to_another_host()
     assert [one["collation"] for one in check(project)["mismatches"]] == ['pg_catalog."de-x-icu"']
+
+
+def test_data_without_a_record_of_their_libraries_are_checked(new_project):
+    project = new_project()
+    create_shop(project)
+    project.sql(SCHEMA, database=SHOP)
+    with project.connect("root", database=SHOP) as session:
+        session.execute("update pg_collation set collversion = '2' where collname = 'de-x-icu'")
+        session.execute("""update pg_shdescription set description = regexp_replace(description, '"glibc[^"]*"', '""')""")
+    project.work("restart")
+    project.sql("select count(*) from t", database=SHOP)
+    assert check(project)["mismatches"] == []
+
+
+def test_the_past_does_not_use_indexes_of_another_version(new_project):
+    project = new_project()
+    create_shop(project)
+    project.sql(SCHEMA, database=SHOP)
+    project.sql(
+        'create table words (word text collate "C" primary key)',
+        "insert into words select chr(letter) || n from unnest(array[65, 66, 97, 98]) letter, generate_series(1, 500) n",
+        database=SHOP,
+    )
+    with project.connect("root", database=SHOP) as session:
+        # The index now has the order of "C" under the name of another collation, as if that one's rules had changed.
+        german = "(select oid from pg_collation where collname = 'de-x-icu')"
+        session.execute(f"update pg_attribute set attcollation = {german} where attname = 'word' and attrelid >= 16384")
+        session.execute(f"update pg_index set indcollation = {german}::text::oidvector where indrelid = 'words'::regclass")
+        session.execute(f"update pg_collation set collversion = '2' where oid = {german}")
+        (lsn,) = session.execute("select pg_current_wal_flush_lsn()::text").fetchone()
+    lookups = "select count(*) from words a where (select true from words b where b.word = a.word)"
+    assert project.sql(lookups, database=SHOP) != [(2000,)], "the index misses no row, so the test shows nothing"
+
+    past = project.conninfo(database=SHOP).replace(project.endpoint()["id"], project.main)
+    with psycopg.connect(past, options=f"neon_lsn:{lsn}", autocommit=True) as session:
+        assert session.execute(lookups).fetchall() == [(2000,)]
+        session.execute("set enable_seqscan = off")
+
+        def indexes_for(condition):
+            plan = session.execute(f"explain select id from t where {condition}").fetchall()
+            return set(re.findall(r"\b(?:by|sound)_\w+", str(plan)))
+
+        assert indexes_for("j = '1'") == {"by_json"}, "the default collation has not changed"
+        assert indexes_for("""c collate "fr-x-icu" = 'a'""") == {"sound_current"}
+        assert indexes_for("""c = 'a' and de collate "C" = 'b'""") == {"sound_c"}
+        for condition in ("(plain, de) > ('a', 'b')", "de < 'm'", "p = '{}'", "s && '[a,b]'"):
+            assert not indexes_for(condition) & {"by_both", "by_expression", "by_nested_type", "by_range"}
 
 
 def test_what_cannot_be_checked_or_refreshed_is_named(new_project):

@@ -204,7 +204,7 @@ class FollowWork:
         def create(draft: State) -> None:
             now = time.time()
             project = Project(wish.name, tenant, facts.pg_version, now, now, choose_pageserver(draft))
-            branch = add_imported_project(draft, project, ids, timeline, facts.settings, report.survey, libraries)
+            branch = add_imported_project(draft, project, ids, timeline, facts.settings, libraries)
             add_role(branch, owner := free_owner_name(facts.owners), services.seal)
             project.follow = Follow(
                 branch=ids[1],

@@ -30,7 +30,7 @@ def take_latest(project: Project, seen: Follow) -> None:
         old = {name.lower(): value for name, value in project.endpoint_defaults.get("pg_settings", {}).items()}
         old = {name: value for name, value in old.items() if name in _OF_EARLIER_RELEASES}
     follow.logins, follow.taken_settings = seen.logins, old if seen.settings is None else seen.settings
-    take_settings(project, follow.branch, old, follow.taken_settings, seen.survey)
+    take_settings(project, follow.branch, old, follow.taken_settings)
 
 
 async def update_project(services: Services, project_id: str) -> None:
