@@ -620,7 +620,7 @@ def test_rows_are_found_after_their_key_has_changed(shop, migration, wrong, way)
     shop.sql("alter table users alter logins set not null")
     mistake = commit(shop, f"{_OOPS}; delete from users where id = 9")
     shop.sql(f"alter table users drop constraint users_pkey, {migration}", "update users set stamp = 1 where id = 2")
-    report = undo(shop, [mistake], way, skip_conflicts=True)
+    report = undo(shop, [mistake], way, skip_conflicts=True, confirm="big" in migration)  # those rewrite the table
     assert not isinstance(report, str) and report["conflict_count"] == len(wrong), report
     assert shop.sql(_WRONG) == wrong and shop.sql("select id, stamp from users where id in (2, 9) order by id") == [
         (2, 1),

@@ -1,8 +1,14 @@
 """An undo whose result may be wrong changes nothing, says why, and goes on only with a confirmation."""
 
+import time
+from types import SimpleNamespace
+
 import psycopg
 import pytest
 
+from neon_services.compute.jobs.history.past import Past
+from neon_services.compute.jobs.history.undo.doubts import of_newer_columns
+from neon_services.compute.sessions import Session
 from tests.support.api_support import ApiProject
 from tests.support.row_history import ask, commit, undo
 
@@ -11,6 +17,9 @@ _DELETE, _UPDATE = "delete from t where id = 1", "update t set price = null"
 _REPLACE = "alter table t add new bigint; update t set new = price; alter table t drop price; alter table t rename new to price"
 _RENAME_AWAY = "alter table t rename price to former; alter table t add price bigint; update t set price = former"
 _BACKFILL = "alter table t add cents int default 0; update t set cents = 100 * price"
+_MANY = "insert into t (price) select 1 from generate_series(1, 20000); insert into t (price) values (5)"
+_LATE_BACKFILL = "alter table t add is_dear bool; update t set is_dear = true where price = 5"
+_RARE_CONVERSION = "alter table t alter price type int using case price when 5 then 500 else price end"
 _ORDERS = "create table orders (t int references t on delete cascade); insert into orders values (1)"
 _RELOAD = "truncate t restart identity cascade; insert into t (price) values (9)"
 #: Further tables, the mistake, what happens later, and a part of the reason.
@@ -22,6 +31,11 @@ _DOUBTS = {
     "deleted, then filled": ("", _DELETE, _BACKFILL, "newer column cents"),
     "updated, then filled": ("", "update t set price = 1", _BACKFILL, "newer column cents"),
     "emptied, then filled": ("", "delete from t", _BACKFILL.replace(" default 0", ""), "newer column cents"),
+    "emptied, then filled over a default": ("", "delete from t", _BACKFILL, "newer column cents"),
+    "filled only at the end": (_MANY, _DELETE, _LATE_BACKFILL, "newer column is_dear"),
+    "filled over a computed default": ("", _DELETE, _BACKFILL.replace("0;", "pg_backend_pid();"), "newer column cents"),
+    "converted only at the end": (_MANY, _DELETE, _RARE_CONVERSION, "its column price was altered"),
+    "converted only in the deleted row": ("", _DELETE, _RARE_CONVERSION, "its column price was altered"),
     "reused keys": (_ORDERS, _RELOAD, "insert into orders values (1)", "new rows with old keys"),
     "sequence set back": ("", "delete from t; select setval('t_id_seq', 1)", "", "setval('public.t_id_seq', 2)"),
     "bare table": ("", "drop table t", "", "without its constraints, defaults"),
@@ -64,6 +78,21 @@ def test_harmless_migrations_need_no_confirmation(new_project):
     project.sql("alter table t rename price to cost")
     assert undo(project, [mistake])["applied_to"]
     assert project.sql("select id, cost, note, stock from t order by id") == [(1, 5, None, 3), (2, 7, None, 3)]
+
+
+async def test_a_table_that_cannot_be_read_in_time_is_a_doubt(new_project):
+    (project := new_project()).sql(_PRICES, "alter table t add note text")
+    note = SimpleNamespace(name="note", number=3, constant=None)
+    target = SimpleNamespace(table=SimpleNamespace(label="t"), newer=[note], counts=SimpleNamespace(deleted=1))
+    async with await Session.connect(project.conninfo(), autocommit=True) as session:
+        present = Past(session, session, 0, [])
+        await session.execute("begin")
+        with project.connect() as other, other.transaction():
+            other.execute("lock t")
+            (doubt,) = await of_newer_columns(target, present, time.monotonic() + 0.2)
+        assert "no time to read the whole table" in doubt
+        assert await of_newer_columns(target, present, time.monotonic() + 60) == []
+        assert await present.read("show statement_timeout") == [("0",)]
 
 
 def test_a_role_that_cannot_advance_a_restarted_sequence_is_told_first(new_project):

@@ -1,13 +1,19 @@
 """The reasons for which the undo of a table may be wrong although no row conflicts. The user must confirm such an undo."""
 
+import time
 from collections.abc import Iterator
+
+import psycopg
 
 from neon_services.compute.jobs.history.past import Past, Table, quoted
 from neon_services.compute.jobs.history.undo.catalog import NAMING_TYPES, Attribute
 from neon_services.compute.jobs.history.undo.target import Target
+from neon_services.compute.jobs.history.undo.text import literal
 from neon_services.compute.sessions import column
 
-_SAMPLE_ROWS = 10_000
+SCANS_S = 300  #: for all scans of an undo together, which is a third of the time of a job that writes a file
+#: The value that ADD COLUMN gave to all existing rows, or null. Postgres forgets it when it rewrites the table.
+_FIRST_VALUE = "(SELECT (attmissingval::text::text[])[1] FROM pg_attribute WHERE attrelid = {}::regclass AND attnum = {})"
 #: Without these parts of its definition, a table accepts other rows or gives other answers, and raises no error.
 _DEFINITION = """
 WITH own(oid) AS (SELECT %s::oid), columns AS (SELECT * FROM own JOIN pg_attribute ON attrelid = own.oid WHERE attnum > 0)
@@ -30,20 +36,27 @@ async def of_bare_table(table: Table, before: Past) -> list[str]:
     return found
 
 
-async def filled_columns(target: Target, present: Past) -> list[Attribute]:
-    """Return the newer columns that a migration may have filled from the others.
+async def of_newer_columns(target: Target, present: Past, deadline: float) -> list[str]:
+    """Return the doubts about the newer columns that a migration may have filled from the others.
 
-    An empty table cannot show that it has not.
+    Only a scan of the whole table can clear a column. If that has not ended at the monotonic time ``deadline``, it is a doubt.
     """
-    found = []
-    for one in target.newer:
-        if one.has_default and not one.constant:  # the rows that return get a computed value too
-            continue
-        sample = f"SELECT {quoted(one.name)} AS value FROM ONLY {target.table.label} LIMIT {_SAMPLE_ROWS}"
-        default = f"({one.constant or 'NULL'})::{one.rounding if one.constant else 'text'}::text"
-        differs = f'value::text COLLATE "C" IS DISTINCT FROM {default}'
-        if await present.read(f"SELECT FROM ({sample}) t HAVING coalesce(bool_or({differs}), {not one.has_default})"):
-            found.append(one)
+    assert present.reader is not None
+    label, found = target.table.label, []
+    for one in target.newer if target.counts.deleted or target.updated else ():
+        default = f"({one.constant})::{one.rounding}::text" if one.constant else _FIRST_VALUE.format(literal(label), one.number)
+        differs = f'{quoted(one.name)}::text COLLATE "C" IS DISTINCT FROM {default}'
+        rows = f"SELECT FROM ONLY {label}"
+        doubt = f"a migration may have filled the newer column {one.name} of {label}, which the undo does not compute again"
+        try:
+            async with present.reader.transaction(force_rollback=True):
+                await present.read(f"SET LOCAL statement_timeout = {max(1, int(1000 * (deadline - time.monotonic())))}")
+                # An empty table cannot show what a migration would have written.
+                found += [doubt] * len(
+                    await present.read(f"SELECT WHERE NOT EXISTS ({rows}) OR EXISTS ({rows} WHERE {differs})")
+                )
+        except psycopg.errors.QueryCanceled:
+            found.append(f"{doubt} (there was no time to read the whole table)")
     return found
 
 
@@ -62,8 +75,6 @@ def of_changes(target: Target, *, is_live: bool) -> Iterator[str]:
     for name, one in target.fields.items():
         if one in written and any(other.name == name and other != one for other in target.attributes):
             yield f"another column has the name {name} in {label} now, and the old values return only to {one.name}"
-    for one in target.filled if written else ():
-        yield f"a migration may have filled the newer column {one.name} of {label}, which the undo does not compute again"
     for one in (one for one in target.converted if one in (*written, *target.key_fields) and counts.total):
         yield f"{label} has been rewritten since, and its column {one.name} was altered: the old values return unconverted"
     if target.has_reused_keys and counts.updated:

@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from neon_services.compute.jobs.history.difference import Difference, Side
-from neon_services.compute.jobs.history.past import Column, Objection, Past, Table, quoted
+from neon_services.compute.jobs.history.difference import Side
+from neon_services.compute.jobs.history.past import Column, Objection, Past, Table
 from neon_services.compute.jobs.history.undo.catalog import Attribute, Unique, attributes_of, uniques_of
 from neon_services.compute.jobs.history.undo.target import Target
 from neon_services.compute.sessions import column
@@ -19,7 +19,6 @@ WHERE c.oid = to_regclass(%s) AND relkind IN ('r', 'p', 'v', 'f') AND c.oid <> o
 _ROOT = "SELECT pg_partition_root(%s::oid)::oid::bigint"
 _VERSIONS = "SELECT json_build_array(attnum, xmin::text) FROM pg_attribute WHERE attrelid = %s::oid AND attnum > 0"
 _INTEGERS = ("smallint", "integer", "bigint")
-_SAMPLE_ROWS = 1000
 _TEXT, _VARCHAR = 25, 1043
 
 
@@ -52,36 +51,17 @@ def is_widened(then: Column, now: Column) -> bool:
     return {then.type_oid, now.type_oid} <= {_TEXT, _VARCHAR} and is_longer
 
 
-async def maybe_converted(difference: Difference, target: Target, present: Past) -> list[Attribute]:
+async def maybe_converted(after: Side, target: Target, present: Past) -> list[Attribute]:
     """Return the fields that ALTER COLUMN ... USING may have converted: it rewrites the table and the column's definition.
 
-    Other DDL does that too, so a column is trusted if most of a sample of the rows still have their values in it.
+    Other DDL does that too, but no comparison of rows can clear a column. A conversion may affect only some values, and the
+    values that the undo restores were not in the table when it ran.
     """
-    then, now = difference.after.table, target.table
+    then, now = after.table, target.table
     if then is None or then.oid != now.oid or then.file == now.file:
         return []
-    old, new = [dict(await column(past.admin, _VERSIONS, str(now.oid))) for past in (difference.after.past, present)]
-    today = Side(present, now, {name: f"t.{quoted(one.name)}" for name, one in target.fields.items()})
-    others, found = [name for name in target.fields if name not in target.first_key], []
-    for name, one in target.fields.items():
-        if one.generated or old[one.number] == new[one.number]:
-            continue
-        # Other keys of a dense series look like the former ones, unless a value of their rows stands beside them.
-        names = [name, *(others[:1] if name in target.first_key else target.first_key)]
-        former, current = await _sample(difference.after, names, _SAMPLE_ROWS), await _sample(today, names, 10 * _SAMPLE_ROWS)
-        is_blank = not (former or await _sample(difference.before, names, _SAMPLE_ROWS))
-        found += [one] * (not is_blank and 2 * len(former & current) <= len(former))
-    return found
-
-
-async def _sample(side: Side, names: list[str], limit: int) -> set[tuple[str | None, ...]]:
-    """Return digests of these columns, without the rows whose first one is null or zero, which most conversions leave as they
-    are.
-    """
-    assert side.table is not None
-    columns = [side.columns[name] for name in names]
-    rows = f"SELECT {columns[0]}::text AS first, md5(ROW({', '.join(columns)})::text) FROM ONLY {side.table.label} t"
-    return set(await side.past.read(f"""SELECT md5 FROM ({rows} LIMIT {limit}) t WHERE first COLLATE "C" !~ '^[0.]*$'"""))
+    old, new = [dict(await column(past.admin, _VERSIONS, str(now.oid))) for past in (after.past, present)]
+    return [one for one in target.fields.values() if not one.generated and old[one.number] != new[one.number]]
 
 
 async def key_of(

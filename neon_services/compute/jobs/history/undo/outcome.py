@@ -2,10 +2,12 @@
 
 import itertools
 import json
+import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 
 from neon_services.compute.jobs.history.past import Objection
+from neon_services.compute.jobs.history.undo import doubts
 from neon_services.compute.jobs.history.undo.changes import counting
 from neon_services.compute.jobs.history.undo.conflicts import CHANGED
 from neon_services.compute.jobs.history.undo.plan import Plan
@@ -31,7 +33,7 @@ FROM (SELECT *, row_number() OVER (ORDER BY t, n) AS rank FROM {plan} WHERE acti
 
 
 async def count_changes(plan: Plan, ask: Ask) -> None:
-    """Count each table's changes, review the plan, and add doubts about sequences. Raises Objection."""
+    """Count each table's changes, review the plan, and add doubts about newer columns and sequences. Raises Objection."""
     for target in plan.targets:
         inserted, updated, deleted, *of_fields = (int(text or 0) for text in (await ask(counting(target)))[0])
         columns = {name: count for name, count in zip(target.fields, of_fields, strict=True) if count}
@@ -40,6 +42,9 @@ async def count_changes(plan: Plan, ask: Ask) -> None:
     for target in plan.targets:
         for (why,) in await ask(Record(target, plan.order).objection):
             raise Objection(why or "")
+    deadline = time.monotonic() + doubts.SCANS_S
+    for target in plan.targets:
+        plan.doubts += await doubts.of_newer_columns(target, plan.present, deadline)
     plan.notes += plan.sequences.notes()
     for name in plan.sequences.restarted:
         if not await ask(f"SELECT WHERE {may_advance(name)}"):

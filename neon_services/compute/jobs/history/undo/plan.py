@@ -123,11 +123,10 @@ class Plan:
         self._choose_columns(target)
         plain = [one.name for one in then.columns if not one.is_generated]
         target.lost = [name for name in plain if name not in fields or fields[name].generated]
-        target.filled = await doubts.filled_columns(target, self.present)
         if now is not None and then.ancestors and not now.ancestors:
             self.notes.append(f"{now.label} has been detached since, so its rows do not show in {then.ancestors[0]}")
         if new is not None and now is not None:
-            target.converted = await maybe_converted(difference, target, self.present)
+            target.converted = await maybe_converted(difference.after, target, self.present)
         if successor:
             fate = f"has been renamed to {same.label}" if same else "has been dropped"
             other = f" (--table {same.label} chooses the renamed one)" if same else ""

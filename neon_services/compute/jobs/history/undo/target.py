@@ -70,7 +70,6 @@ class Target:
     doubts: list[str] = field(default_factory=list)  #: the doubts that apply whichever rows are changed
     succession: str = ""  #: the doubt if this is another table, which has taken that one's name since
     lost: list[str] = field(default_factory=list)  #: the columns of that time that no column stores now
-    filled: list[Attribute] = field(default_factory=list)  #: the newer columns that a migration may have filled
     converted: list[Attribute] = field(default_factory=list)  #: the fields whose values a migration may have converted
 
     @property
