@@ -150,7 +150,8 @@ class Live:
         try:
             if sources:
                 decision = Decision(plan.targets, sources, plan.lost_from, order)
-                await self._run(Step(decision, order.skip_conflicts, order.fire_triggers, is_batch).sql())
+                step = Step(decision, order.skip_conflicts, order.fire_triggers, plan.reversing(sources), is_batch)
+                await self._run(step.sql())
             await self._run(_KEEP_SKIPPED)
             is_applied = order.skip_conflicts or not await plan.present.read("SELECT FROM undo_skipped LIMIT 1")
         except psycopg.Error:

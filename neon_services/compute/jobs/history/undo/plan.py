@@ -1,5 +1,7 @@
 """Decides which tables an undo has, and what it must tell or ask the user."""
 
+from collections.abc import Mapping
+
 from msgspec.structs import replace
 
 from neon_services.compute.jobs.history.difference import Difference
@@ -7,6 +9,7 @@ from neon_services.compute.jobs.history.past import Objection, Past, Table, quot
 from neon_services.compute.jobs.history.undo import doubts
 from neon_services.compute.jobs.history.undo.catalog import Attribute, Rules, Unique, attributes_of, rules_of
 from neon_services.compute.jobs.history.undo.migrations import is_widened, key_of, maybe_converted, successor_of
+from neon_services.compute.jobs.history.undo.reversals import Reversals
 from neon_services.compute.jobs.history.undo.sequences import Sequences
 from neon_services.compute.jobs.history.undo.step import switches_of
 from neon_services.compute.jobs.history.undo.target import Target
@@ -80,7 +83,7 @@ class Plan:
         self.left_out: set[int | str] = set()  #: the OIDs and labels of tables that one of the runs cannot undo
         self.gaps: list[str] = []  #: the notes on those, unless it is right that they stay as they are
         self.doubts: list[str] = []  #: the reasons for which the result may be wrong
-        self.sequences = Sequences()
+        self.sequences, self.reversals = Sequences(), Reversals(order)
         self._unknown_columns = {*order.columns, *order.except_columns}
 
     async def target_of(self, difference: Difference, *, has_ddl: bool) -> tuple[Target, Fields]:
@@ -237,6 +240,10 @@ class Plan:
                 raise Objection(f"TimescaleDB cannot disable the triggers of {target.table.parents[0]}: use --fire-triggers")
             if target.counts.deleted and target.newer:
                 self.notes.append(f"{label} has newer columns, in which a row that returns gets the default")
+
+    def reversing(self, sources: Mapping[int, str]) -> list[str]:
+        """Return the ``Step.reversals`` for a step with these changes."""
+        return list(self.reversals.sql(self.targets, sources, has_all_tables=not (self.order.tables or self.left_out)))
 
     def require_confirmation(self) -> None:
         """Raise Objection if the undo has doubts that the user has not confirmed."""

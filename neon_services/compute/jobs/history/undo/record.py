@@ -8,6 +8,7 @@ in no schema and in no publication. It has these words:
 TABLE is the OID that the table had at the mistake. COMMITS and DONE are multiranges: of the LSNs that the undo takes back, and
 of the numbers of the changes that are done. The deleted rows have the first numbers, and keep them whichever columns are
 restored. So those count for every undo of the same commits, and the other changes only for one with the same OPTIONS.
+No change has the number 0, which marks an undo that was itself undone in part (``reversals.py``).
 """
 
 import hashlib
@@ -17,8 +18,10 @@ from neon_services.compute.jobs.history.undo.target import Target
 from neon_services.compute.jobs.history.undo.text import literal
 from neon_services.protocols.row_history import Order
 
+IN_PART = "'{[0,1)}'::int8multirange"
 _RANGES = r"[{](?:\[[0-9]{1,18},[0-9]{1,18}\),?)*[}]"
-_RECORDS = """(SELECT objoid AS oid, words[1]::int8multirange AS commits, words[2] AS deleted, words[3] AS options,
+_PATTERN = f"^neon undo [0-9a-f]+ [0-9]+ ({_RANGES}) ([0-9]{{1,18}}/[0-9a-f]+) ([0-9a-f]+) ({_RANGES})$"
+_RECORDS = """(SELECT objoid AS oid, description, words[1]::int8multirange AS commits, words[2] AS deleted, words[3] AS options,
       words[4]::int8multirange AS done, pg_catalog.split_part(words[2], '/', 1)::bigint AS count
     FROM pg_catalog.pg_description, pg_catalog.regexp_match(description, {pattern}) words
     WHERE classoid = 'pg_catalog.pg_largeobject'::regclass AND pg_catalog.starts_with(description, {prefix})
@@ -39,20 +42,34 @@ _WRITING = """DECLARE own oid; earlier int8multirange; BEGIN
     END;"""
 
 
+def records(prefix: str) -> str:
+    """Return the SQL of the table ``records``, which has those whose comment begins with the prefix."""
+    return _RECORDS.format(pattern=literal(_PATTERN), prefix=literal(prefix))
+
+
+def locking(prefix: str) -> str:
+    """Return the PL/pgSQL that waits for other sessions that may write the records of one table."""
+    return f"PERFORM pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtextextended({literal(prefix)}, 0));"
+
+
+def commits_of(order: Order) -> str:
+    """Return the word COMMITS of an undo's records."""
+    period = order.stretches[0]
+    commits = order.commits or [(order.xid, period.start)] * bool(order.xid)
+    ranges = [(lsn, lsn + 1) for _, lsn in sorted(commits, key=lambda one: one[1])] or [(period.start, period.end)]
+    return "{" + ",".join(f"[{start},{end})" for start, end in ranges) + "}"
+
+
 class Record:
     """The SQL for the records of one table, once its changes are counted."""
 
     def __init__(self, target: Target, order: Order) -> None:
-        self._target, period = target, order.stretches[0]
-        commits = order.commits or [(order.xid, period.start)] * bool(order.xid)
-        ranges = [(lsn, lsn + 1) for _, lsn in sorted(commits, key=lambda one: one[1])] or [(period.start, period.end)]
-        self._commits = "{" + ",".join(f"[{start},{end})" for start, end in ranges) + "}"
+        self._target, self._commits = target, commits_of(order)
         self._prefix = f"neon undo {order.before.timeline} {target.first_oid} "
         key = sorted(target.first_key)  # it decides the order of the changes
         self._deleted = f"{target.counts.deleted}/{_digest(key)}"
         self._options = _digest([key, target.counts.total, sorted(order.columns), sorted(order.except_columns) if key else []])
-        pattern = f"^{self._prefix}({_RANGES}) ([0-9]{{1,18}}/[0-9a-f]+) ([0-9a-f]+) ({_RANGES})$"
-        self._records = _RECORDS.format(pattern=literal(pattern), prefix=literal(self._prefix))
+        self._records = records(self._prefix)
         self._is_same = f"commits OPERATOR(pg_catalog.=) '{self._commits}'::int8multirange"
 
     @property
@@ -72,10 +89,16 @@ class Record:
         if self._target.is_dropped:  # a second run would create the table again, and leave it empty
             text = literal(f"an earlier undo has restored {label}, and it has been renamed or dropped since.")
             advice, is_clash = " Name only other tables, or to restore it again, first run SELECT lo_unlink(", "true"
+        in_part = literal(
+            f"an earlier undo of {label} has itself been undone in part, or in batches. To restore those rows, undo the"
+            " transactions that did that. To apply the whole undo a second time, first run SELECT lo_unlink("
+        )
+        is_in_part = f"done OPERATOR(pg_catalog.&&) {IN_PART}"
         return (
-            f"SELECT {text}::text || '{advice}'::text || oid::text || ')'::text FROM {self._records}"
+            f"SELECT CASE WHEN {is_in_part} THEN {in_part}::text ELSE {text}::text || '{advice}'::text END"
+            f" || oid::text || ')'::text FROM {self._records}"
             f" WHERE done::text <> '{{}}' AND CASE WHEN {self._is_same}"
-            f" THEN {is_clash}"
+            f" THEN {is_clash} OR {is_in_part}"
             f" ELSE commits OPERATOR(pg_catalog.&&) '{self._commits}'::int8multirange END LIMIT 1"
         )
 
@@ -86,7 +109,7 @@ class Record:
         It waits for another session that is applying an undo of this table.
         """
         return (
-            f"PERFORM pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtextextended({literal(self._prefix)}, 0));\n"
+            f"{locking(self._prefix)}\n"
             f"DECLARE why text := ({self.objection});\n"
             "BEGIN IF why IS NOT NULL THEN RAISE 'nothing was undone: %', why; END IF; END;"
         )

@@ -111,7 +111,7 @@ class Script:
         if plan.targets:
             decision = Decision(plan.targets, {one.number: one.changes for one in plan.targets}, plan.lost_from, order)
             outcome.add(await self._ask(summary("decided", order.limit), decision.tables()))
-            step = Step(decision, order.skip_conflicts, order.fire_triggers)
+            step = Step(decision, order.skip_conflicts, order.fire_triggers, plan.reversing(decision.sources))
         await outcome.fill(report, self._ask)
         if order.skip_conflicts or not outcome.conflicts:
             has_work = outcome.undone or (plan.sequences.restarted and not outcome.conflicts)

@@ -161,6 +161,7 @@ class Step:
     decision: Decision
     may_skip: bool
     fire_triggers: bool
+    reversals: list[str]  #: the PL/pgSQL that updates the records of the undos that this one takes back
     is_batch: bool = False  #: a step of a batch gives up soon if another session holds a lock
 
     def sql(self) -> str:
@@ -180,7 +181,7 @@ class Step:
             waits=",".join(map(str, _BATCH_WAITS_MS if self.is_batch else _WAITS_MS)),
             by_rows=_ATTEMPTS_BY_ROWS,
             first="\n".join([*(one.check for one in records), *(line for one in targets for line in self._pin(one))]),
-            recording="\n    ".join(one.writing for one in records),
+            recording="\n    ".join([*(one.writing for one in records), *self.reversals]),
             locks="\n  ".join([_LOCKING, *(line for one in targets for line in self._row_locks(one)), *disabling]),
             decision=self.decision.tables(),
             may_apply="true" if self.may_skip else "NOT EXISTS (SELECT FROM undo_plan WHERE action = 'skip')",

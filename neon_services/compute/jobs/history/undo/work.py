@@ -56,6 +56,7 @@ async def add_run(
         await sink.add(target, fields, run, images_of(difference, progress))
         if difference.has_new_keys:
             plan.take_whole_rows(target, difference.lost_keys)
+    await plan.reversals.add(*sides, pages, names)
     if not plan.order.columns:
         await plan.sequences.add(*sides, plan.present, plan.order.tables)
     return differences
