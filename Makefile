@@ -21,7 +21,7 @@ NO_POSTGIS := -k "not (postgis or does_not_execute_the_search_path or from_the_o
 # The other plugins are older than the checks of style and types.
 TYPED_PLUGINS := $(addprefix action_plugins/neon_,admin.py lock.py question.py secrets.py) $(addprefix filter_plugins/neon_,acme.py init.py names.py postgres.py projects.py) \
   $(addprefix module_utils/neon_,age.py authority.py floating_address.py formats.py hostvars.py lock_keeper.py majors.py outside.py releases.py vault.py) \
-  roles/endpoint_certificate/files/acme.py roles/proxy/files/floating_address.py
+  roles/endpoint_certificate/files/acme.py roles/proxy/files/floating_address.py roles/shutdown/files/shutdown.py
 PYTHON_PLACES := neon_services simulation tests lab debian_images library module_utils tools $(TYPED_PLUGINS)
 # A fifth of the libraries' source, for which nothing needs bytecode.
 NEVER_IMPORTED := /site-packages/(mypyc?|ansible_test|.*/tests)/

@@ -9,7 +9,7 @@
 # --tags deploys only those services and their prerequisites. --limit deploys only those hosts: a new host is not registered, and the
 # other hosts' firewalls stay closed to it, until a run without --limit. Such a run does not enable token authentication.
 # Tags: postgres, mesh, object_store, remote_storage, storage_broker, safekeeper, control_plane, pageserver, tenants,
-# compute, compute_agent, endpoint_certificate, proxy, projects, backup, bucket_mirror, firewall, monitoring, verify.
+# compute, compute_agent, endpoint_certificate, proxy, projects, backup, bucket_mirror, firewall, shutdown, monitoring, verify.
 
 # Ansible only warns of an inventory that does not parse. Without -i, as for --syntax-check, there may be no host.
 - name: Run preflight checks before the first change
@@ -77,6 +77,13 @@
   roles:
     - role: firewall
       when: firewall_enabled | bool and cluster_machine.leader
+
+- name: Keep the storage services at a shutdown until the computes have stopped
+  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror
+  become: true
+  roles:
+    - role: shutdown
+      when: cluster_machine.leader and (__shutdown_storage_units | length > 0 or 'computes' in cluster_machine.runs)
 
 - name: Deploy the object store
   hosts: object_store

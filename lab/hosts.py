@@ -53,8 +53,8 @@ _LAUNCH = """
     while [ $status = 133 ]; do status=0; "$@" || status=$?; done
 """
 _PACKAGES = "usr/lib/python3/dist-packages"
-#: When all hosts shut down together, a compute can lose its safekeepers. Its unit may then take 120 s, and others follow.
-_SHUTDOWN_S = 240
+#: A host waits for computes that are stopping. After this time, systemd forces its shutdown.
+_SHUTDOWN_S = 1800
 
 
 class BootFailed(UserError):

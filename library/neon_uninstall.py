@@ -113,6 +113,7 @@ UNITS = Path("/etc/systemd/system")
 REMOVED = Path("/var/lib/neon-removed")
 _OURS = "Environment=NEON_STARTED_WITH="  # neon_service writes it into each unit
 _OTHERS = (
+    "neon-shutdown.service",
     "neon-firewall.service",
     "neon-mesh-names.service",
     "neon-mesh.service",
@@ -146,6 +147,7 @@ _SHARED = (
     Path("/usr/local/sbin/neon-api-key"),
     Path("/usr/local/sbin/neon-keys"),
     Path("/usr/local/sbin/neon-mirror"),
+    Path("/usr/local/sbin/neon-shutdown"),
     Path("/etc/neon-firewall.nft"),
     Path("/etc/needrestart/conf.d/neon.conf"),
     _MESH,

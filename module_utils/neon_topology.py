@@ -368,6 +368,7 @@ FLOWS = (
     ("pageservers", "pageserver_pg_port", ("computes", "safekeepers")),
     ("pageservers", "pageserver_http_port", ("control_plane",)),
     ("computes", "compute_http_port", ()),
+    ("computes", "shutdown_port", ("safekeepers", "pageservers", "object_store", "storage_broker")),
     ("object_store", "object_store_port", ("safekeepers", "pageservers", "control_plane", "bucket_mirror")),
     ("bucket_mirror", "bucket_mirror_http_port", ("control_plane",)),
     ("control_plane", "control_plane_port", ("pageservers", "proxies")),
@@ -437,9 +438,10 @@ def machine_ports(groups: Groups, hostvars: HostVars, host: str) -> dict[str, st
     """Return for each port on the machine of ``host`` the inventory variable and the instance that take it."""
     here = machine_of(groups, hostvars, host)["instances"]
     agents = [(agent, "compute_agent_http_port") for agent in compute_agents(groups, hostvars)]
+    shutdowns = [(compute, "shutdown_port") for compute in groups.get("computes", [])]
     return {
         str(port): f"{variable} of {instance}"
-        for instance, variable in (*listening(groups), *agents)
+        for instance, variable in (*listening(groups), *agents, *shutdowns)
         for port in ports(hostvars, instance, variable)
         if instance in here and (variable not in ("compute_pg_port", "compute_http_port") or is_fixed(hostvars, instance))
     }

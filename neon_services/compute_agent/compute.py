@@ -30,7 +30,7 @@ from neon_services.compute_agent.resources import Resources
 from neon_services.compute_host.hangs import KILL_AFTER, REPORT_AFTER, Stillness
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, read_at_most
-from neon_services.ground.process import WatchedProcess
+from neon_services.ground.process import WatchedProcess, notify_systemd
 from neon_services.protocols import follow
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import CHECK_TIMEOUT_S, REPORT_BYTES_MAX, CollationReport
@@ -43,6 +43,7 @@ log = logging.getLogger(__name__)
 
 START_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 90.0  # without a quorum, compute_ctl's own waits can add up to this
+_EXTENSION_US = 120_000_000  # longer than that, so the agent gives up on a compute before systemd gives up on the agent
 CRASH_GRACE_S = 5.0  # for a compute_ctl that has nothing to save
 REQUEST_TIMEOUT_S = 60.0
 _FIND_TIMEOUT_S = 10.0  # nothing wakes on this host until the agent has found all that runs
@@ -128,6 +129,8 @@ class Compute:
     def _on_message(self, message: dict[str, str]) -> None:
         if "EXTEND_TIMEOUT_USEC" in message:
             self.advanced_at = time.time()
+            # At a shutdown, systemd would otherwise kill the agent, and then the computes that it is waiting for.
+            notify_systemd(f"EXTEND_TIMEOUT_USEC={_EXTENSION_US}", may_drop=True)
             return
         if "X_DROPPED" in message:
             self.dropped = message["X_DROPPED"]

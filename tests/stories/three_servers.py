@@ -132,7 +132,7 @@ def lose_the_primary(deployment):
 
 
 def reboot_all_at_once(deployment):
-    """The primary's server is the last to begin, when the other safekeepers could have gone."""
+    """The primary's server is the last to begin, and its stop is slow, so the other safekeepers could have gone."""
     cluster, _ = deployment
     cluster.ask("CREATE UNLOGGED TABLE scratch AS SELECT 7 AS number")
     last = primary(cluster)
@@ -145,10 +145,13 @@ def reboot_all_at_once(deployment):
         return ask_host(server, "systemctl show --property=UserspaceTimestampMonotonic")
 
     boots, others = {server: boot(server) for server in SERVERS}, [server for server in SERVERS if server != last]
+    slow, drop_ins = r"[Service]\nExecStop=/bin/sleep 40\n", "/run/systemd/system/compute_agent.service.d"
+    slowing = f"mkdir -p {drop_ins} && printf '{slow}' > {drop_ins}/slow.conf && systemctl daemon-reload"
+    cluster.lab("exec", last, "--", "sh", "-c", slowing)
     for server in others:
         ask_host(server, "systemctl reboot")
     for server in others:
-        wait_until(lambda one=server: ask_host(one, "systemctl is-active safekeeper") != "active", f"the stop of {server}", 60)
+        wait_until(lambda one=server: ask_host(one, "systemctl is-system-running") == "stopping", f"the stop of {server}", 60)
     ask_host(last, "systemctl reboot")
     wait_until(lambda: all(boot(server) not in (None, "", boots[server]) for server in SERVERS), "the reboots", 300, interval=2)
     for server in SERVERS:

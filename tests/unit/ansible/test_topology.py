@@ -164,13 +164,17 @@ def test_each_port_is_open_to_exactly_those_who_use_it(topology: ModuleType, inv
     }
     assert open_to(topology, inventory, "ps1") == {6400: others | {ip["sk1"], ip["compute1"], ip["compute2"]}, 9898: set()}
     assert open_to(topology, inventory, "store1") == {8333: {ip["sk1"], ip["sk2"], ip["sk3"], ip["ps1"]}}
-    assert open_to(topology, inventory, "compute1") == {3080: set()}
+    assert open_to(topology, inventory, "compute1") == {
+        3080: set(),
+        3078: {ip[name] for name in ("broker1", "sk1", "sk2", "sk3", "ps1", "store1")},
+    }
 
 
 def test_endpoints_are_reached_through_proxies(topology: ModuleType, controlled: Inventory) -> None:
     ip = {host: controlled.hostvars[host]["ansible_host"] for host in controlled.groups["all"]}
     assert open_to(topology, controlled, "compute3") == {
         3080: set(),
+        3078: {ip[name] for name in ("broker1", "sk1", "sk2", "sk3", "ps1", "store1")},
         3079: {ip["broker1"], ip["sk1"], ip["sk2"], ip["sk3"]},
         "55500-64500": {ip["proxy1"], ip["broker1"]},
     }
@@ -255,6 +259,6 @@ def test_three_servers_that_each_run_everything(topology: ModuleType, problems: 
     for host in hosts:
         others = sorted(address for name, address in addresses.items() if name != host)
         rules = {rule["port"]: rule["sources"] for rule in topology.firewall_rules(groups, hostvars, host) if rule["sources"]}
-        assert rules == dict.fromkeys((50051, 5454, 7676, 6400, 9898, 1234, 3079, "55500-64500", 7001), others)
+        assert rules == dict.fromkeys((50051, 5454, 7676, 6400, 9898, 1234, 3078, 3079, "55500-64500", 7001), others)
         assert topology.client_ports(groups, hostvars, host) == [443, 5432]
         assert len(set(topology.units(groups, hostvars, [host]))) == 6

@@ -1,0 +1,1 @@
+shutdown_port: 3078
