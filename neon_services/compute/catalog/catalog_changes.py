@@ -13,8 +13,9 @@ from msgspec.structs import replace
 from neon_services.compute.catalog import database_changes, personal_logins, role_changes
 from neon_services.compute.catalog.database_changes import refusal_of
 from neon_services.compute.catalog.ledger import Ledger, read_ledger, write_ledger
+from neon_services.compute.catalog.outside import Outside
 from neon_services.compute.catalog.privileges import ensure_privileges
-from neon_services.compute.catalog.takeover import settle_jobs, take_over
+from neon_services.compute.catalog.takeover import take_over
 from neon_services.compute.sessions import ChangeRefused, Server, Session, column
 from neon_services.compute_host.postgres_messages import CANNOT_START
 from neon_services.ground.error_codes import ErrorCode
@@ -31,30 +32,36 @@ class CatalogChanges:
 
     def __init__(self, server: Server, privileged_role: str, copy_key: str = "") -> None:
         self._server = server
-        self._copy_key = copy_key
+        self.copy_key = copy_key
         self._privileged_role = privileged_role
         self._ledger = Ledger()
         self._has_arrived = False  # this start has detached a new timeline already
+        self._runs_jobs = False
 
     def outcomes(self, changes: Sequence[Change]) -> dict[int, Outcome]:
         """Return the outcomes of those changes that have ended, by ID."""
         return {change.id: outcome for change in changes if (outcome := self._ledger.outcome(change.id)) is not None}
 
-    async def apply(self, changes: Sequence[Change], new_branch: str = "", *, runs_jobs: bool = False) -> str | None:
-        """Apply what is due, and take over the timeline ``new_branch`` once; why a change is left for later.
+    async def apply(
+        self, changes: Sequence[Change], new_branch: str = "", *, runs_jobs: bool = False, is_starting: bool = True
+    ) -> str | None:
+        """Apply what is due, take over the timeline ``new_branch`` once, and return why a change is left for later.
 
-        Raises NeonError when a takeover fails: then the compute must not serve.
+        A start says with ``runs_jobs`` that pg_cron is loaded. Raises NeonError when a takeover fails: then the compute must
+        not serve.
         """
         takes_over = bool(new_branch) or runs_jobs or any(change.action == "take_over" for change in changes)
+        self._runs_jobs |= runs_jobs
         try:
             async with await self._server.connect() as session:
+                outside = Outside(self._server, session, self.copy_key, is_starting)
                 if changes or takes_over:
                     self._ledger = await read_ledger(session)
                 if new_branch and self._ledger.timeline != new_branch:
-                    await self._take_new_timeline(session, changes, new_branch)
-                problem = await self._apply_all(session, changes)
+                    await self._take_new_timeline(outside, changes, new_branch)
+                problem = await self._apply_all(outside, changes)
                 if runs_jobs:
-                    self._ledger = await settle_jobs(self._server, session, self._ledger)
+                    self._ledger = await outside.settle_jobs(self._ledger)
                 return problem
         except (psycopg.Error, ValueError) as error:
             if takes_over:
@@ -64,27 +71,28 @@ class CatalogChanges:
                 raise NeonError(f"{CANNOT_START}: {reason}", code=ErrorCode.POSTGRES_CANNOT_START) from error
             return str(error).strip()
 
-    async def _take_new_timeline(self, session: Session, changes: Sequence[Change], timeline: str) -> None:
+    async def _take_new_timeline(self, outside: Outside, changes: Sequence[Change], timeline: str) -> None:
         """Take over the data on a new timeline.
 
         They count as a copy, unless a due takeover says otherwise. Passwords wait for that takeover's turn.
         """
         due = next((one for one in changes if one.action == "take_over" and self._ledger.outcome(one.id) is None), None)
         arrival = Change(0, "take_over", arrival="copy") if due is None else replace(due, verifiers=None)
-        ledger = await take_over(self._server, session, arrival, self._ledger, self._copy_key)
-        self._ledger, self._has_arrived = await write_ledger(session, replace(ledger, timeline=timeline)), True
+        ledger = await take_over(outside, arrival)
+        self._ledger, self._has_arrived = await write_ledger(outside.session, replace(ledger, timeline=timeline)), True
 
-    async def _apply_all(self, session: Session, changes: Sequence[Change]) -> str | None:
+    async def _apply_all(self, outside: Outside, changes: Sequence[Change]) -> str | None:
         due, numbers = [change for change in changes if self._ledger.outcome(change.id) is None], [c.id for c in changes]
-        problem = None
+        session, problem = outside.session, None
         try:
             await ensure_privileges(session, self._privileged_role, create=bool(due))
         except psycopg.Error as error:  # a prepared transaction may hold a lock, and a client has to connect to end it
             problem = f"the privileges of owners are not up to date: {str(error).strip()}"
         for change in due:
             if change.action == "take_over":
-                key, has_arrived = self._copy_key, self._has_arrived
-                ledger = await take_over(self._server, session, change, self._ledger, key, has_arrived=has_arrived)
+                ledger = await take_over(outside, change, has_arrived=self._has_arrived)
+                if self._runs_jobs:  # before the outcome, so that a failure in a running compute is tried again
+                    ledger = await outside.settle_jobs(ledger)
                 self._ledger = await write_ledger(session, ledger.ended(change.id, Outcome(), numbers))
             elif problem is None:
                 try:

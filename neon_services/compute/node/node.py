@@ -218,7 +218,10 @@ class ComputeNode:
             await self.pooler.release_backends(self.server)  # idle ones would be in the way of changes to their database
             if not spec.skip_pg_catalog_updates:
                 await self._apply_spec(spec)
-            problem = await self._changes.apply(spec.catalog_changes) if self._changes and spec.catalog_changes else None
+            problem = None
+            if self._changes and spec.catalog_changes:
+                self._changes.copy_key = spec.copy_key  # a project gets its key with its first copy
+                problem = await self._changes.apply(spec.catalog_changes, is_starting=False)
         except (NeonError, OSError) as error:
             if self.status.current is Status.CONFIGURATION:
                 # it still serves with what it has; the caller learns why the rest did not work

@@ -46,6 +46,11 @@ async def check_computes(services: Services, state: State, major: int, locales: 
         raise Refused(422, f"a compute does not start with the source's settings: {reason}")
 
 
+def needed_libraries(theirs: list[str], consent: Consent | None) -> list[str]:
+    """Return the source's libraries that a project must name: those that are neither dropped nor loaded by default."""
+    return [name for name in unnamed(theirs, consent.drop_library if consent else []) if name not in DEFAULT_LIBRARIES]
+
+
 async def libraries_to_preload(
     services: Services, state: State, major: int, theirs: list[str], consent: Consent | None
 ) -> list[str]:
@@ -53,7 +58,7 @@ async def libraries_to_preload(
 
     A logical follower has no ``consent``. Raises Refused, NodeError.
     """
-    wanted = [name for name in unnamed(theirs, consent.drop_library if consent else []) if name not in DEFAULT_LIBRARIES]
+    wanted = needed_libraries(theirs, consent)
     remedy = "leave each out with --drop-library" if consent else "use --exclude-extension"
     if refused := [name for name in wanted if name not in services.preload_libraries]:
         raise Refused(

@@ -22,6 +22,7 @@ from neon_services.control_plane.api.imports import (
     check_source,
     free_owner_name,
     libraries_to_preload,
+    needed_libraries,
 )
 from neon_services.control_plane.api.middleware import format_time, read_body
 from neon_services.control_plane.api.postgres_settings import configure
@@ -31,7 +32,7 @@ from neon_services.control_plane.nodes.followers import seal_login
 from neon_services.control_plane.reconcile.following import how_to_release, status_of
 from neon_services.control_plane.reconcile.fresh_copies import FreshCopyWork
 from neon_services.control_plane.state.catalogs import catalog_of
-from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES
+from neon_services.control_plane.state.configuration import libraries_of
 from neon_services.control_plane.state.drafts import make_draft
 from neon_services.control_plane.state.fresh_copies import remove_copy_branch
 from neon_services.control_plane.state.history import replace_timeline
@@ -59,7 +60,7 @@ from neon_services.protocols.follow import (
     Verify,
     default_sslmode,
 )
-from neon_services.source.consent import judge_source, unnamed
+from neon_services.source.consent import judge_source
 
 log = logging.getLogger(__name__)
 
@@ -379,8 +380,8 @@ class FollowWork:
         """Return what a physical cutover would lose without the operator's consent, and the warnings."""
         follow = latest(self._services, project_id, _follow_of(project))
         survey, consent = follow.survey or Survey(), follow.consent or Consent()
-        loaded = {*DEFAULT_LIBRARIES, *(project.preload.libraries if project.preload else ())}
-        lacking = ", ".join(name for name in unnamed(survey.libraries, consent.drop_library) if name not in loaded)
+        loaded = libraries_of(project.preload)
+        lacking = ", ".join(name for name in needed_libraries(survey.libraries, consent) if name not in loaded)
         if not follow.is_logical:  # the follower's last look at the source may be minutes old
             stored = await self._services.timelines.unlogged(self._services.log.state, project, follow.timeline)
             survey = Survey(sorted({*survey.unlogged, *stored}), survey.mismatches)
