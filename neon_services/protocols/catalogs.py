@@ -56,6 +56,8 @@ Action = Literal[
     "alter_database",
     "delete_database",
     "take_over",
+    "start_acting",
+    "stop_acting",
     "personal_login",
 ]
 
@@ -65,6 +67,9 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
 
     ``take_over`` disables subscriptions, and does what ``arrival`` says. With ``verifiers`` it also gives those roles these
     passwords, and replaces all other passwords by ``verifier``. No client connects before it is done.
+
+    ``stop_acting`` pauses the scheduled jobs and disconnects the foreign servers, and ``start_acting`` undoes that, also for a
+    copy. Neither changes anything else, so the compute serves meanwhile.
     """
 
     id: int  #: later changes have higher ones

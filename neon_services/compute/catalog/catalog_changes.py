@@ -50,7 +50,8 @@ class CatalogChanges:
         A start says with ``runs_jobs`` that pg_cron is loaded. Raises NeonError when a takeover fails: then the compute must
         not serve.
         """
-        takes_over = bool(new_branch) or runs_jobs or any(change.action == "take_over" for change in changes)
+        actions = {change.action for change in changes}
+        takes_over = bool(new_branch) or runs_jobs or "take_over" in actions or (is_starting and "stop_acting" in actions)
         self._runs_jobs |= runs_jobs
         try:
             async with await self._server.connect() as session:
@@ -89,9 +90,9 @@ class CatalogChanges:
         except psycopg.Error as error:  # a prepared transaction may hold a lock, and a client has to connect to end it
             problem = f"the privileges of owners are not up to date: {str(error).strip()}"
         for change in due:
-            if change.action == "take_over":
-                ledger = await take_over(outside, change, has_arrived=self._has_arrived)
-                if self._runs_jobs:  # before the outcome, so that a failure in a running compute is tried again
+            if change.action in ("take_over", "start_acting", "stop_acting"):
+                ledger = await self._hand_over(outside, change)
+                if self._runs_jobs:  # before the outcome, for which the next branch to run the jobs waits
                     ledger = await outside.settle_jobs(ledger)
                 self._ledger = await write_ledger(session, ledger.ended(change.id, Outcome(), numbers))
             elif problem is None:
@@ -100,6 +101,14 @@ class CatalogChanges:
                 except psycopg.Error as error:
                     problem = f"{change.action} {change.name} is not finished: {str(error).strip()}"
         return problem
+
+    async def _hand_over(self, outside: Outside, change: Change) -> Ledger:
+        if change.action == "take_over":
+            return await take_over(outside, change, has_arrived=self._has_arrived)
+        if change.id < self._ledger.last_handover:  # its request has arrived late, after that of a newer change
+            return self._ledger
+        ledger = replace(self._ledger, last_handover=change.id)
+        return await (outside.take_all_back(ledger) if change.action == "start_acting" else outside.give_up(ledger))
 
     async def _apply_one(self, session: Session, change: Change, numbers: list[int]) -> None:
         try:

@@ -31,6 +31,7 @@ class Ledger(msgspec.Struct, omit_defaults=True):
     paused_on: dict[int, str] = {}  #: for each paused job, the last timeline on which it was active
     jobs_ran_on: str = ""  #: the last timeline on which pg_cron has started
     own_timelines: list[str] = []  #: the jobs that were active on one of these are to be activated again
+    last_handover: int = 0  #: the newest change that has decided whether the branch acts on outside systems
     sorted_by: str = ""  #: the libraries with whose collations all indexes were found to agree
     disconnected: dict[int, str] = {}  #: for each database's oid, the encrypted options of its foreign servers
 

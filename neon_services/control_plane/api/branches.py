@@ -9,6 +9,7 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
 from aiohttp import web
+from cryptography.fernet import Fernet
 
 from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.authorization import CALLER, STATE, default_branch, project_of, require, require_use
@@ -32,6 +33,7 @@ from neon_services.control_plane.api.settings import check_annotations
 from neon_services.control_plane.nodes.timelines import BeforeBranchPoint
 from neon_services.control_plane.reconcile.removal import delete_recoverably
 from neon_services.control_plane.state.catalogs import DEFAULT_DATABASE, Catalog
+from neon_services.control_plane.state.default_branch import set_default
 from neon_services.control_plane.state.history import former_timelines, timeline_at
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Branch, Project, Refused, State
@@ -452,20 +454,27 @@ class BranchHandlers:
 
     @route(role="owner", errors=[422])
     async def set_as_default(self, request: web.Request) -> BranchResult:
-        """Make a branch the default branch."""
+        """Make a branch the default branch.
+
+        The former one pauses its pg_cron jobs and disconnects its foreign servers, and then this one takes them up.
+        """
         project_id, branch_id = request.match_info["project"], request.match_info["branch"]
 
-        def choose(state: State) -> None:
+        def choose(state: State) -> list[str]:
             project = state.project(project_id)
             if project.branch(branch_id).filling:
                 raise Refused(423, f"branch {branch_id} is still being created: try again")
             if project.branch(branch_id).expires_at:
                 raise Refused(422, "a branch that expires cannot be the default one: clear its expires_at first")
-            for other_id, other in project.branches.items():
-                other.default = other_id == branch_id
+            project.copy_key, operations = project.copy_key or Fernet.generate_key().decode(), []
+            for changed_id, handover in set_default(project, branch_id).items():
+                if project.may_serve(changed_id, time.time()):
+                    handover.operation = add_operation(project, "apply_config", branch=changed_id)
+                    operations.append(handover.operation)
+            return operations
 
-        await self._services.change(project_id, f"{branch_id} is the default branch", choose)
-        return {"branch": self.describe(project_id, branch_id), "operations": []}
+        operations = await self._services.change(project_id, f"{branch_id} is the default branch", choose, wakes=True)
+        return {"branch": self.describe(project_id, branch_id), "operations": self._services.operations(project_id, operations)}
 
 
 def _timeline_at(project: Project, branch: Branch, moment: float) -> str:

@@ -128,6 +128,5 @@ def mark_restored(branch: Branch) -> None:
 
 def finish_when_serving(project: Project, branch_id: str, operation_id: str) -> None:
     """Let the operation of a restore in a draft wait until the branch's endpoint has started on the restored data."""
-    primary, takeover = project.endpoints.get(project.primary_of(branch_id) or ""), project.branch(branch_id).takeover
-    if primary and takeover and not (primary.disabled or project.is_exhausted(time.time())):
+    if (takeover := project.branch(branch_id).takeover) and project.may_serve(branch_id, time.time()):
         takeover.operation = operation_id

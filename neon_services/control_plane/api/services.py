@@ -72,8 +72,11 @@ class Services:
         object.__setattr__(self, "followers", Followers(self.log, self.nodes, self.computes, self.seal))
         object.__setattr__(self, "following", Following(self.log, self.nodes, self.timelines, self.followers))
 
-    async def change(self, project_id: str, what: str, change: Callable[[State], T]) -> T:
-        """Decide, and do what that needs. Work that takes long, or fails for now, goes on in the background."""
+    async def change(self, project_id: str, what: str, change: Callable[[State], T], *, wakes: bool = False) -> T:
+        """Decide, and do what that needs. Work that takes long, or fails for now, goes on in the background.
+
+        ``wakes`` says that computes may have work even if no other node has.
+        """
 
         def within_limits(draft: State) -> tuple[T, list[str]]:
             before = self.log.state.projects.get(project_id)
@@ -92,7 +95,9 @@ class Services:
 
         result, endpoints = await self.log.decide(what, within_limits)
         project = self.log.state.projects.get(project_id)
-        if project is not None and ((deleted := not_yet_stopped(project, endpoints)) or plan(project) or unfinished(project)):
+        if project is not None and (
+            (deleted := not_yet_stopped(project, endpoints)) or wakes or plan(project) or unfinished(project)
+        ):
             work = asyncio.ensure_future(carry_out(deleted))
             if (await asyncio.wait({work}, timeout=SETTLE_S))[0]:
                 work.result()

@@ -56,7 +56,7 @@ def make_spec(
         "restart_version": endpoint.restart_version,
         "moves": endpoint.moves,
         "skip_pg_catalog_updates": True,
-        "catalog_changes": [] if endpoint.read_only else msgspec.to_builtins(due_changes(branch)),
+        "catalog_changes": [] if endpoint.read_only else msgspec.to_builtins(due_changes(project, branch)),
         "cluster": {"settings": [{"name": name, "value": value, "vartype": "string"} for name, value in settings.items()]},
     }
     spec |= {"keep_sessions": True} if endpoint.keep_sessions else {}

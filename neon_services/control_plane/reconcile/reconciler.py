@@ -48,7 +48,7 @@ from neon_services.control_plane.reconcile.plans import (
 from neon_services.control_plane.reconcile.rebalance import Health, choose_moves, move_tenants, reason_to_move
 from neon_services.control_plane.reconcile.removal import any_expired, expire_branches, may_expire
 from neon_services.control_plane.state.log import ControlLog
-from neon_services.control_plane.state.model import Project, State
+from neon_services.control_plane.state.model import Branch, Handover, Project, State, Takeover
 from neon_services.control_plane.state.wal_rates import WalRates
 from neon_services.ground.admission import Admission
 from neon_services.ground.errors import NeonError
@@ -65,6 +65,10 @@ _COMPUTE_STOP_S = 6.0  # a compute agent that answers has killed a deleted endpo
 def _attach_again(project_id: str, state: State) -> None:
     """Raise the tenant's generation, because a pageserver reads the indexes only at an attachment."""
     state.stored_project(project_id).generation += 1
+
+
+def _awaited_starts(branch: Branch) -> list[Takeover | Handover]:
+    return [due for due in (branch.takeover, branch.handover) if due and due.operation]
 
 
 def _fails_alone(error: NeonError) -> bool:
@@ -284,35 +288,43 @@ class Reconciler:
                 raise failure
 
     async def start_restored(self, project_id: str) -> None:
-        """Start the endpoints that restores wait for, ahead of the next round. Raises NodeError."""
-        project = self._log.state.projects.get(project_id)
-        for endpoint_id, endpoint in project.endpoints.items() if project else ():
-            assert project is not None
-            takeover = project.branches[endpoint.branch].takeover
-            if takeover and takeover.operation and not endpoint.read_only:
+        """Start the endpoints that restores and handovers wait for, ahead of the next round. Raises NodeError."""
+        if (project := self._log.state.projects.get(project_id)) is None:
+            return
+        # The default branch comes last, because its handover waits for the others.
+        for endpoint_id, endpoint in sorted(
+            project.endpoints.items(), key=lambda item: project.branches[item[1].branch].default
+        ):
+            if _awaited_starts(project.branches[endpoint.branch]) and not endpoint.read_only:
                 await self._change_catalog(project_id, project, endpoint_id)
 
     async def _change_catalog(self, project_id: str, project: Project, endpoint_id: str) -> None:
         """Wake the endpoint to apply its catalog changes.
 
-        A restore fails if Postgres refuses to start on its data. Raises NodeError.
+        A restore or handover fails if Postgres refuses to start on its data. Raises NodeError.
         """
         branch_id = project.endpoints[endpoint_id].branch
-        takeover = project.branches[branch_id].takeover
+        numbers = {due.number for due in _awaited_starts(project.branches[branch_id])}
         try:
             await self._computes.wake(project_id, endpoint_id)
         except NodeError as error:
-            if error.may_pass or takeover is None or not takeover.operation:
+            if error.may_pass or not numbers:
                 raise
-            reason = f"the branch was restored, but cannot start: {error.reason}. Fix that, or restore it to another time"
+            problem = f"cannot start: {error.reason}. Fix that, or restore it to another time"
 
             def fail(draft: State) -> None:
                 changed = draft.stored_project(project_id)
-                if (due := changed.branch(branch_id).takeover) and due.number == takeover.number:
-                    changed.finish(due.operation, reason, 422)
-                    due.operation = ""
+                for due in _awaited_starts(changed.branch(branch_id)):
+                    if due.number in numbers:
+                        done = (
+                            "the branch was restored, but"
+                            if isinstance(due, Takeover)
+                            else "the default has moved, but the branch"
+                        )
+                        changed.finish(due.operation, f"{done} {problem}", 422)
+                        due.operation = ""
 
-            await self._log.decide(f"the restored branch {branch_id} cannot start", fail)
+            await self._log.decide(f"the branch {branch_id} cannot start", fail)
 
     async def stop_deleted(self, project_id: str, hosts: dict[str, str]) -> None:
         """Remove deleted endpoints from their ``hosts``.

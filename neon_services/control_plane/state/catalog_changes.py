@@ -9,13 +9,14 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from neon_services.control_plane.state.default_branch import due_handover
 from neon_services.control_plane.state.model import Branch, CatalogChange, Project, Role, Takeover
 from neon_services.protocols.catalogs import Change, Outcome
 
 log = logging.getLogger(__name__)
 
 
-def due_changes(branch: Branch) -> list[Change]:
+def due_changes(project: Project, branch: Branch) -> list[Change]:
     """Return the branch's due changes in order, for the specification of its compute."""
     found = [_change(int(number), change, branch) for number, change in branch.catalog_changes.items()]
     if (takeover := branch.takeover) is not None:
@@ -29,6 +30,8 @@ def due_changes(branch: Branch) -> list[Change]:
                 own_timelines=takeover.own_timelines,
             )
         )
+    if (handover := due_handover(project, branch)) is not None:
+        found.append(Change(handover.number, "start_acting" if handover.acts else "stop_acting"))
     return sorted(filter(None, found), key=lambda change: change.id)
 
 
@@ -67,6 +70,9 @@ def settle(project: Project, branch: Branch, outcomes: Mapping[int, Outcome]) ->
     if branch.takeover is not None and branch.takeover.number in outcomes:
         project.finish(branch.takeover.operation)
         branch.takeover = None
+    if branch.handover is not None and branch.handover.number in outcomes:
+        project.finish(branch.handover.operation)
+        branch.handover = None
     for number, change in sorted(branch.catalog_changes.items(), key=lambda item: int(item[0])):
         outcome = outcomes.get(int(number))
         if outcome is None and _change(int(number), change, branch) is not None:
@@ -115,6 +121,6 @@ def abandon_changes(project: Project, branch: Branch, reason: str) -> None:
     """Fail the operations of changes that clients wait for: the branch of a draft is deleted or gets other data."""
     for operation in branch.awaited():
         project.finish(operation, reason, 409)
-    if branch.takeover is not None:
-        branch.takeover.operation = ""
+    for due in filter(None, (branch.takeover, branch.handover)):
+        due.operation = ""
     branch.catalog_changes = {number: change for number, change in branch.catalog_changes.items() if not change.operation}

@@ -62,10 +62,11 @@ def arrival_at(project: Project, branch: Branch) -> tuple[Arrival, list[str]]:
     """Return how restored data arrive at a branch, and the timelines on which the branch itself may have connected them to the
     outside.
     """
-    if not branch.source and not branch.parent:  # it is no copy of another branch
+    if project.acts(branch):
         return "move", []
     source = project.branches.get(branch.source)  # a preserved branch shares the earlier history with it
     shared = {source.timeline, *source.former_timelines} if source else set()
+    shared |= {timeline_id for timeline_id, timeline in project.timelines.items() if timeline.has_handed_over}
     return "copy", [timeline for timeline in (*branch.former_timelines, branch.timeline) if timeline not in shared]
 
 

@@ -114,6 +114,7 @@ class Timeline(_Part):
     first_lsn: str = ""  # before it, the project's first role and database were still being created, or pg_upgrade ran
     verified_lsn: str = ""  # of a logical follower: after it, rows may have been applied without their migration's DDL
     followed_until: str = ""  # the LSN of a logical follower's cutover
+    has_handed_over: bool = False  # its branch has passed the jobs and foreign servers on to a new default branch
     is_standstill: bool = False  # it keeps a logical follower's last verified state while a fresh copy is made
     pg_version: int = 0  # 0: the one that the project was created with
     is_copy: bool = False  # the root of a schema-only or masked branch
@@ -182,6 +183,14 @@ class Takeover(_Part):
     operation: str = ""  # a restore, which has finished only when the branch serves
 
 
+class Handover(_Part):
+    """A compute's part in a change of the default branch (default_branch.py)."""
+
+    number: int  # as that of a catalog change
+    acts: bool  # the branch is to run the jobs and reach the foreign servers, or else to stop that
+    operation: str = ""  # a client waits for it
+
+
 class Preload(_Part):
     """Libraries that Postgres loads at its start."""
 
@@ -236,6 +245,7 @@ class Branch(_Part):
     restores_other: bool = False  # its data do not come from that branch
     copied_roles: list[str] = []  # all that it has ever got with copied data (passwords.py)
     takeover: Takeover | None = None
+    handover: Handover | None = None
     former_timelines: dict[str, float] = {}  # what it pointed to before restores, and until when (history.py)
     inherited_settings: dict[str, str] = {}  # of its parent's endpoint: those that its data depend on
     annotations: dict[str, str] = {}
@@ -256,8 +266,8 @@ class Branch(_Part):
 
     def next_number(self) -> int:
         """Return the number for a change that comes after all due changes."""
-        newest = max(map(int, self.catalog_changes), default=0)
-        return max(newest + 1, self.takeover.number + 1 if self.takeover else 0, time.time_ns() // 1000)
+        numbers = [*map(int, self.catalog_changes), *(due.number for due in (self.takeover, self.handover) if due)]
+        return max(max(numbers, default=0) + 1, time.time_ns() // 1000)
 
     def note(self, change: CatalogChange) -> None:
         """Add a change to a draft. Who has carried out earlier ones takes them away by their numbers, maybe much later."""
@@ -265,7 +275,8 @@ class Branch(_Part):
 
     def awaited(self) -> list[str]:
         """Return the operations of the changes that clients wait for."""
-        return [due.operation for due in (*self.catalog_changes.values(), self.takeover) if due and due.operation]
+        changes = *self.catalog_changes.values(), self.takeover, self.handover
+        return [due.operation for due in changes if due and due.operation]
 
 
 class Endpoint(_Part):
@@ -384,6 +395,7 @@ class Project(_Part):
     history_retention_s: int = DEFAULT_RETENTION_S
     logical_replication: bool = False
     shares_passwords: bool = False  # a new branch keeps the passwords of its source, unless that is protected
+    default_acts: bool = False  # the jobs and foreign servers have moved with the default branch at least once
     copy_key: str = ""  # computes encrypt the options of a copy's foreign servers with it; no client gets it
     endpoint_defaults: dict[str, Any] = {}
     allowed_ips: list[str] = []
@@ -505,9 +517,18 @@ class Project(_Part):
         """Return the endpoints of a branch."""
         return {endpoint_id: endpoint for endpoint_id, endpoint in self.endpoints.items() if endpoint.branch == branch_id}
 
+    def acts(self, branch: Branch) -> bool:
+        """Return whether the branch runs the jobs and reaches the foreign servers. At first that is the one that is no copy."""
+        return branch.default if self.default_acts else not branch.source and not branch.parent
+
     def primary_of(self, branch_id: str) -> str | None:
         """Return the id of a branch's read-write endpoint."""
         return next((i for i, endpoint in self.endpoints_of(branch_id).items() if not endpoint.read_only), None)
+
+    def may_serve(self, branch_id: str, now: float) -> bool:
+        """Return whether the branch has a read-write endpoint that a client could start."""
+        primary = self.endpoints.get(self.primary_of(branch_id) or "")
+        return primary is not None and not primary.disabled and not self.is_exhausted(now)
 
     def is_run_by_others(self, branch_id: str) -> bool:
         """Return whether a compute of the inventory may serve the branch, which a primary of ours would supersede."""

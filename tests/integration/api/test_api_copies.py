@@ -6,6 +6,7 @@ import psycopg
 import pytest
 
 from neon_services.control_plane.state.passwords import ASSIGNED_AT_ONCE
+from tests.harness.waiting import wait_until
 from tests.support.api_support import OWNER, ApiProject, now
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -225,3 +226,59 @@ def test_jobs_run_on_the_branch_itself_and_on_no_copy(new_project):
     assert project.sql(ACTIVE_JOBS, branch=preview) == []
     project.api("POST", f"{project.of(preview)}/finalize_restore", {})
     assert [project.sql(ACTIVE_JOBS, branch=branch) for branch in (preview, project.main)] == [[("invoices",)], []]
+
+
+def test_jobs_and_foreign_servers_move_with_the_default(new_project):
+    project = new_project(settings={"preload_libraries": {"enabled_libraries": ["pg_cron"]}})
+    project.sql(
+        "create extension pg_cron",
+        "select cron.schedule('invoices', '0 3 1 1 *', 'select 1')",
+        "select cron.alter_job(cron.schedule('switched off', '0 3 1 1 *', 'select 1'), active := false)",
+        "create extension postgres_fdw",
+        "create server billing foreign data wrapper postgres_fdw options (host 'billing.invalid')",
+        "create user mapping for current_user server billing options (password 'secret')",
+    )
+    acting = [("invoices",)], [(["host=billing.invalid"], ["password=secret"])]
+    detached = [], [(["host=disconnected-on-this-branch.invalid"], ["password="])]
+
+    def in_use(branch):
+        servers = "select srvoptions, umoptions from pg_foreign_server join pg_user_mappings using (srvname)"
+        return project.sql(ACTIVE_JOBS, branch=branch), project.sql(servers, branch=branch)
+
+    def set_default(branch):
+        operations = project.api("POST", f"{project.of(branch)}/set_as_default")["operations"]
+        assert {operation["status"] for operation in operations} <= {"finished"}
+
+    main, child = project.main, project.make_branch("child")
+    assert in_use(child) == detached
+    early, started = now(), "select pg_postmaster_start_time()"
+    starts = [project.sql(started, branch=branch) for branch in (main, child)]
+    set_default(child)
+    assert (in_use(main), in_use(child)) == (detached, acting)
+    assert [project.sql(started, branch=branch) for branch in (main, child)] == starts
+
+    for branch in (main, child):
+        project.restore(branch, source_timestamp=early)
+    assert (in_use(main), in_use(child)) == (detached, acting), "a restore does not undo the move"
+    acted = now()
+    set_default(main)
+    assert (in_use(main), in_use(child)) == (acting, detached)
+    project.restore(child, source_timestamp=acted)
+    assert in_use(child) == detached
+
+    unstarted = project.api("POST", f"{project.path}/branches", {"branch": {"name": "unstarted"}})["branch"]["id"]
+    set_default(unstarted)
+    project.add_endpoint(unstarted)
+    assert (in_use(main), in_use(unstarted)) == (detached, acting)
+
+
+@pytest.mark.long
+def test_pg_cron_follows_the_default_without_a_restart(new_project):
+    project = new_project(settings={"preload_libraries": {"enabled_libraries": ["pg_cron"]}})
+    job = "select cron.schedule('* * * * *', 'insert into runs default values')"
+    project.sql("create extension pg_cron", "create table runs (at timestamptz default now())", job)
+    child = project.make_branch("child")
+    project.sql("truncate runs", branch=child)
+    project.api("POST", f"{project.of(child)}/set_as_default")
+    ((at,),) = wait_until(lambda: project.sql("table runs", branch=child), "pg_cron to run the job", 90, interval=1)
+    assert project.sql(f"select from cron.job_run_details where start_time >= date_trunc('minute', '{at}'::timestamptz)") == []

@@ -127,7 +127,7 @@ function manageCard(context) {
     !branch.default &&
       task(
         "Make default",
-        "The API and neonctl use it when no branch is named. Connection strings stay with their branches.",
+        "The API and neonctl use it when no branch is named. pg_cron's jobs and foreign servers move to it, but no connection string.",
         makeDefault,
         noOwner || mustKeep,
       ),
