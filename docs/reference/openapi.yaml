@@ -3601,6 +3601,8 @@ components:
           type: array
           items: {type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
           default: []
+        start_jobs: {description: A cutover may start pg_cron's jobs although the source may still run them., type: boolean, default: false}
+        drop_mapping_options: {description: A logical cutover may lose the options of unreadable user mappings., type: boolean, default: false}
       additionalProperties: false
     FollowingProject:
       type: object

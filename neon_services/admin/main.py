@@ -208,6 +208,10 @@ def make_parser() -> argparse.ArgumentParser:
     sub.add_argument("--recopy", action="store_true", help="first make a fresh copy if tables have failed the last comparison")
     sub = command("source", "show how a project follows its source, or change the source's address or login", _source, "tenant")
     _add_source_options(sub, is_new=False)
+    text = "let a cutover start pg_cron's jobs although the source may still run them"
+    sub.add_argument("--start-jobs", action="store_true", help=text)
+    text = "let a logical cutover go on without the options of user mappings that the role cannot read"
+    sub.add_argument("--drop-mapping-options", action="store_true", help=text)
     sub.add_argument("--retry", action="store_true", help="try again after following has stopped")
     sub = command(
         "cutover", "wait for the source's shutdown, and make the branch that follows it writable", _cut_over, "tenant"
@@ -298,8 +302,8 @@ def _add_consent_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _consent(arguments: argparse.Namespace) -> dict[str, Any]:
-    names = "allow_login", "discard_unlogged", "rebuild_indexes", "drop_library"
-    return {name: value for name in names if (value := getattr(arguments, name))}
+    names = "allow_login", "discard_unlogged", "rebuild_indexes", "drop_library", "start_jobs", "drop_mapping_options"
+    return {name: value for name in names if (value := getattr(arguments, name, None))}
 
 
 def _login(arguments: argparse.Namespace, *, for_follower: bool) -> dict[str, str]:

@@ -128,7 +128,7 @@ class Exclusions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=
 
 
 class Consent(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The exceptions that the operator accepts for a copy of a whole server."""
+    """The exceptions that the operator accepts for a copy of a source."""
 
     allow_login: Annotated[list[_Word], about("Roles that keep their passwords whatever pg_hba.conf says.")] = []
     discard_unlogged: Annotated[
@@ -136,6 +136,8 @@ class Consent(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tru
     ] = []
     rebuild_indexes: Annotated[bool, about("Rebuild the indexes whose collation has another version here.")] = False
     drop_library: Annotated[list[_Word], about("Libraries that the source preloads, and the project need not.")] = []
+    start_jobs: Annotated[bool, about("A cutover may start pg_cron's jobs although the source may still run them.")] = False
+    drop_mapping_options: Annotated[bool, about("A logical cutover may lose the options of unreadable user mappings.")] = False
 
 
 class Logins(Struct, frozen=True):
@@ -158,11 +160,14 @@ class Collation(Struct, frozen=True):
 
 
 class Survey(Struct, frozen=True):
-    """The findings in a physical source's databases that need the operator's consent."""
+    """The findings in a source's databases that need the operator's consent."""
 
     unlogged: list[_Word] = []
     mismatches: list[_Text] = []  #: collations that have another version on the compute hosts
     libraries: list[_Word] = []  #: the libraries that a followed source preloads now
+    jobs: list[_Word] = []  #: the pg_cron jobs that a logical source goes on running after a cutover
+    jobs_elsewhere: list[_Word] = []  #: a logical source's jobs that name another server
+    mappings: list[_Word] = []  #: the user mappings whose options a logical follower cannot read
 
 
 class Verify(Struct, frozen=True, forbid_unknown_fields=True):

@@ -1,9 +1,10 @@
-"""Judges what a copy of a whole server would lose or expose, against what the operator has accepted."""
+"""Judges what a copy of a source would lose or expose, against what the operator has accepted."""
 
 import re
 from collections.abc import Collection
 
 from neon_services.protocols.follow import SOURCE_GRANT, Consent, Logins, Survey, name_pattern
+from neon_services.source.jobs import refusal_of_jobs
 
 
 def _some(names: Collection[str], most: int = 20) -> str:
@@ -29,7 +30,7 @@ def judge_export(lacking: Collection[str], discarded: list[str]) -> str:
 def judge_source(
     logins: Logins | None, survey: Survey | None, consent: Consent, *, is_backup: bool = False
 ) -> tuple[str, list[str]]:
-    """Return what a copy of a whole server would lose without the operator's consent, and the warnings."""
+    """Return what a copy of a source would lose without the operator's consent, and the warnings."""
     logins, survey, refusals, warnings = logins or Logins([], [], [], True), survey or Survey(), [], []
     grant = "" if is_backup else f"run `{SOURCE_GRANT}` there, or "
     if logins.undecided and not consent.allow_login:
@@ -63,4 +64,16 @@ def judge_source(
             warnings.append(f"{cause}; {effect}")
         else:
             refusals.append(f"{cause}. Queries would miss rows: accept with --rebuild-indexes that {effect}")
+    if survey.jobs_elsewhere:
+        refusals.append(refusal_of_jobs(survey.jobs_elsewhere))
+    if survey.jobs and not consent.start_jobs:
+        refusals.append(
+            f"the pg_cron jobs {_some(survey.jobs)} would run both here and at the source: set cron.launch_active_jobs = off "
+            "there, or accept that with --start-jobs and deactivate them there right after the cutover"
+        )
+    if survey.mappings and not consent.drop_mapping_options:
+        refusals.append(
+            f"the role cannot read the options of the user mappings {_some(survey.mappings)}, so their foreign tables would "
+            "fail: accept that with --drop-mapping-options, and set the options again after the cutover"
+        )
     return "; ".join(refusals), warnings

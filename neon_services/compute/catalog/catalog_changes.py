@@ -35,7 +35,7 @@ class CatalogChanges:
         self.copy_key = copy_key
         self._privileged_role = privileged_role
         self._ledger = Ledger()
-        self._has_arrived = False  # this start has detached a new timeline already
+        self._has_arrived = False  # this call of ``apply`` has detached a new timeline already
         self._runs_jobs = False
 
     def outcomes(self, changes: Sequence[Change]) -> dict[int, Outcome]:
@@ -53,6 +53,7 @@ class CatalogChanges:
         actions = {change.action for change in changes}
         takes_over = bool(new_branch) or runs_jobs or "take_over" in actions or (is_starting and "stop_acting" in actions)
         self._runs_jobs |= runs_jobs
+        self._has_arrived = False
         try:
             async with await self._server.connect() as session:
                 outside = Outside(self._server, session, self.copy_key, is_starting)

@@ -121,6 +121,7 @@ def abandon_changes(project: Project, branch: Branch, reason: str) -> None:
     """Fail the operations of changes that clients wait for: the branch of a draft is deleted or gets other data."""
     for operation in branch.awaited():
         project.finish(operation, reason, 409)
-    for due in filter(None, (branch.takeover, branch.handover)):
-        due.operation = ""
+    for due in (branch.takeover, branch.handover):
+        if due is not None:
+            due.operation = ""
     branch.catalog_changes = {number: change for number, change in branch.catalog_changes.items() if not change.operation}

@@ -283,19 +283,6 @@ def test_a_cutover_refuses_a_library_that_the_source_has_got_since(sources, foll
     assert refusal() == ""
 
 
-def test_a_logical_cutover_names_the_jobs_that_it_pauses(sources, follow):
-    source = sources.primary(wal_level="logical", shared_preload_libraries="pg_cron", **{"cron.database_name": "shop"})
-    source.sql(
-        "create extension pg_cron",
-        *(f"select cron.schedule('{name}', '0 0 1 1 *', 'select 1')" for name in ("invoices", "switched off")),
-        "update cron.job set active = false where jobname = 'switched off'",
-        "alter role mover superuser",
-    )
-    project = follow(source, method="logical")
-    (warning,) = (text for text in project.cut_over(dry_run=True)["warnings"] if "jobs" in text)
-    assert "invoices" in warning and "switched off" not in warning
-
-
 def test_roles_are_not_admitted_on_a_guess(source, follow):
     source.sql("revoke select on pg_hba_file_rules from mover")
     with pytest.raises(Refusal, match="unknown whether app, reader may log in"):

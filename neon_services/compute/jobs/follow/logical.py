@@ -143,9 +143,11 @@ class LogicalFollower(Follower):
         if not self.order.is_copied:
             return await super().answer(question)
         try:
-            if question == "check":
-                return await self._check()
-            return await self._cutover() if question == "cutover" else (await self._sync(), [])
+            if question not in ("check", "cutover"):
+                return await self._sync(), []
+            async with self._reconciler.source() as source:
+                self._report.survey = await publication.survey(source, self.order.exclusions)
+            return await (self._check() if question == "check" else self._cutover())
         except NeonError as error:
             return str(error), []
 

@@ -347,7 +347,7 @@ class PhysicalFollower(Follower):
             await self._survey()
             if (status := self._streams_from) is not None:
                 self._warnings = await cutover_warnings(self.logins[status.host], self.order.slot)
-            unknown = ["the source could not be asked for its slots, subscriptions and jobs"]
+            unknown = ["the source could not be asked for its slots and subscriptions"]
             standbys = ["all listed hosts must stop, so stop the standbys first"] if len(self.logins) > 1 else []
             return "", (unknown if self._warnings is None else self._warnings) + standbys
         return await self._sync(), []

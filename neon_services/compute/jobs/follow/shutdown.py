@@ -14,7 +14,6 @@ from neon_services.source.sessions import SourceError, column, connect
 #: A seen shutdown counts this long, so that a standby can notice it, or a cutover can follow a power-off.
 _GRACE_S = 10.0
 _STOP_IT = "stop its primary with a fast shutdown"
-_DATABASES = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 ORDER BY oid"
 _LEFT_BEHIND = {
     "replication slots do not move here, so their consumers must begin again": (
         "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' AND slot_name <> %s"
@@ -72,18 +71,9 @@ class ShutdownWatch:
 
 async def cutover_warnings(login: Login, slot: str) -> list[str]:
     """Return warnings about the parts of the source that the project will not have."""
-    with_jobs = list[str]()
-    found = {"pg_cron's jobs will be paused": with_jobs}
     try:
         async with connect(login) as session:
-            databases = await column(session, _DATABASES)
-            found |= {text: await column(session, query, slot) for text, query in _LEFT_BEHIND.items()}
+            found = {text: await column(session, query, slot) for text, query in _LEFT_BEHIND.items()}
     except SourceError as error:
-        return [f"the source cannot be asked for its slots, subscriptions and jobs: {error}"[:TEXT_MAX]]
-    for database in databases:
-        try:
-            async with connect(login | {"dbname": database}) as session:
-                with_jobs += await column(session, "SELECT current_database() FROM pg_extension WHERE extname = 'pg_cron'")
-        except SourceError:
-            found.setdefault("pg_cron's jobs will be paused, if there are any in", []).append(database)
+        return [f"the source cannot be asked for its slots and subscriptions: {error}"[:TEXT_MAX]]
     return [f"{text}: {some(names)}"[:TEXT_MAX] for text, names in found.items() if names]

@@ -64,7 +64,9 @@ from neon_services.source.consent import judge_source
 
 log = logging.getLogger(__name__)
 
-_ONLY_PHYSICAL = "logical replication copies no passwords, builds its own indexes and copies unlogged tables: accept nothing"
+_ONLY_PHYSICAL = (
+    "logical replication copies no passwords, builds its own indexes and copies unlogged tables: omit those options"
+)
 
 Method = Literal["physical", "logical"]
 
@@ -150,6 +152,23 @@ def _check_login(login: Login) -> None:
         raise Refused(422, "source.sslrootcert must be the text of PEM certificates, or the word system")
 
 
+def _check_logical_consent(accept: Consent) -> None:
+    if accept != Consent(start_jobs=accept.start_jobs, drop_mapping_options=accept.drop_mapping_options):
+        raise Refused(422, _ONLY_PHYSICAL)
+
+
+def _check_forced_jobs(project: Project, follow: Follow, wish: CutoverBody) -> None:
+    """Refuse a forced cutover that would start jobs, because nothing shows that the source has stopped running them."""
+    preloads = project.preload, *(endpoint.preload for endpoint in project.endpoints_of(follow.branch).values())
+    has_jobs = any("pg_cron" in libraries_of(preload) for preload in preloads)
+    if wish.force and has_jobs and not (follow.consent or Consent()).start_jobs:
+        raise Refused(
+            422,
+            "the cutover starts the source's pg_cron jobs here, so each runs twice if the source still runs: make sure that it "
+            f"does not, and confirm that with `neon-admin source {project.name} --start-jobs`",
+        )
+
+
 def _refusal(report: Report) -> str:
     """Return the obstacle to a cutover that waiting will not remove, or ""."""
     if report.comparison is None:
@@ -184,8 +203,8 @@ class FollowWork:
             raise Refused(422, "only a physical first copy can be throttled: omit the rate")
         if not is_logical and wish.exclude != Exclusions():
             raise Refused(422, "physical replication copies the whole server: exclude nothing, or use logical replication")
-        if is_logical and wish.accept != Consent():
-            raise Refused(422, _ONLY_PHYSICAL)
+        if is_logical:
+            _check_logical_consent(wish.accept)
         order = Order("inspect", login, slot, is_logical, exclusions=wish.exclude)
         report = await services.followers.inspect(state, order)
         facts, timeline = report.facts, str(TimelineId.generate())
@@ -265,7 +284,7 @@ class FollowWork:
             login = msgspec.structs.replace(login, sslmode=default_sslmode(login.host))
         _check_login(login)
         if known.is_logical and wish.accept is not None:
-            raise Refused(422, _ONLY_PHYSICAL)
+            _check_logical_consent(wish.accept)
         if known.is_logical and login.dbname != old.dbname:
             raise Refused(422, "the database of logical replication cannot be changed: follow it in another project")
         if wish.source:
@@ -284,6 +303,8 @@ class FollowWork:
                     sorted({*had.discard_unlogged, *more.discard_unlogged}),
                     had.rebuild_indexes or more.rebuild_indexes,
                     sorted({*had.drop_library, *more.drop_library}),
+                    had.start_jobs or more.start_jobs,
+                    had.drop_mapping_options or more.drop_mapping_options,
                 )
 
         await self._services.change(project_id, f"change the source of {project_id}", update)
@@ -320,6 +341,7 @@ class FollowWork:
         if wish.dry_run:
             interruption = [f"the follower is {status.state}: {status.message}"] if status.message else []
             return {"warnings": interruption + await self._check(project_id, project, wish), "operations": []}
+        _check_forced_jobs(project, follow, wish)
         obstacle, refusal, warnings = follow.stopped, "", []
         try:
             if follow.fresh_copy is not None:
@@ -377,7 +399,7 @@ class FollowWork:
         return [refusal, *warnings] if refusal else warnings
 
     async def _judge(self, project_id: str, project: Project) -> tuple[str, list[str]]:
-        """Return what a physical cutover would lose without the operator's consent, and the warnings."""
+        """Return what a cutover would lose without the operator's consent, and the warnings."""
         follow = latest(self._services, project_id, _follow_of(project))
         survey, consent = follow.survey or Survey(), follow.consent or Consent()
         loaded = libraries_of(project.preload)

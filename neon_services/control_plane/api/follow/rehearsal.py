@@ -1,5 +1,7 @@
 """Tries a physical cutover on a temporary branch, because the source may have dropped or locked down anything."""
 
+import asyncio
+import contextlib
 import time
 
 from neon_services.control_plane.api.catalog_work import change_catalog
@@ -14,12 +16,18 @@ from neon_services.control_plane.state.passwords import with_new_password
 from neon_services.control_plane.state.sources import Follow
 from neon_services.ground.errors import NeonError
 from neon_services.protocols import pgclient
+from neon_services.source.jobs import JOBS_OF_OTHER_SERVERS, refusal_of_jobs
 
 _LIFE_S = 600.0  # the branch expires if this control plane dies
+_QUERY_S = 30.0
+_CRON_DATABASE = "SELECT datname FROM pg_database WHERE datname = current_setting('cron.database_name', true) AND datallowconn"
 
 
 async def rehearse(services: Services, project_id: str, follow: Follow, settings: dict[str, str]) -> str:
-    """Rehearse the cutover and return what failed, or "" if a compute starts, the API changes roles, and the owner logs in."""
+    """Rehearse the cutover and return what failed, or "".
+
+    A compute must start, the API must change roles, the owner must log in, and pg_cron's jobs must be able to run here.
+    """
     branch_id = new_id("br-")
 
     def create(state: State) -> str:
@@ -65,8 +73,18 @@ async def _use(services: Services, project_id: str, branch_id: str, endpoint_id:
             if not services.log.state.project(project_id).operations[operation].finished_at:
                 raise NeonError("Postgres does not apply the change; a prepared transaction may hold a lock")
         failure = f"{follow.owner} could not log in to the database {follow.database}"
-        login = {"user": follow.owner, "database": follow.database}
-        (await pgclient.connect(compute["host"], compute["port"], parameters=login, password=password)).close()
+
+        async def query(database: str, statement: str) -> list[str]:
+            login = {"user": follow.owner, "database": database, "default_transaction_read_only": "off"}
+            client = await pgclient.connect(compute["host"], compute["port"], parameters=login, password=password)
+            with contextlib.closing(client):
+                return [row[0] or "" for row in await asyncio.wait_for(client.query(statement), _QUERY_S)]
+
+        databases = await query(follow.database, _CRON_DATABASE)
+        failure = f"{follow.owner} could not read pg_cron's jobs"
+        if databases and await query(databases[0], "SELECT extname FROM pg_extension WHERE extname = 'pg_cron'"):
+            await query(databases[0], "ALTER ROLE CURRENT_USER BYPASSRLS")  # else cron.job shows only the role's own jobs
+            return refusal_of_jobs(await query(databases[0], JOBS_OF_OTHER_SERVERS))
     except (NeonError, OSError) as error:
         return f"in a rehearsal on a temporary branch, {failure}: {str(error) or 'no answer'}"
     return ""

@@ -13,8 +13,9 @@ from neon_services.compute.jobs.follow.subscriber import roles
 from neon_services.compute.jobs.follow.subscriber.scope import excluded_names, read_scope
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import parse_lsn
-from neon_services.protocols.follow import TEXT_MAX, Exclusions
+from neon_services.protocols.follow import TEXT_MAX, Exclusions, Survey
 from neon_services.source.consent import unnamed
+from neon_services.source.jobs import JOBS_OF_OTHER_SERVERS
 from neon_services.source.sessions import Session, column, rows
 
 #: The user's relations, without those of extensions and those that ``Scope.apply`` has excluded.
@@ -83,6 +84,7 @@ _IS_NARROWED = """
 SELECT 1 FROM pg_publication p WHERE pubname = %s AND (NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate) OR EXISTS (
     SELECT FROM pg_publication_rel r WHERE prpubid = p.oid AND jsonb_strip_nulls(to_jsonb(r)) ?| '{prqual,prattrs}'))
 """
+_HIDDEN_MAPPINGS = "SELECT srvname || ' for ' || usename FROM pg_user_mappings WHERE umoptions IS NULL"
 _WARNINGS = {
     "a cutover reads these tables on both sides while writes are paused, unless they get a primary key": (
         f"{RECHECKED} AND pg_table_size(oid) > 1 << 20"
@@ -97,7 +99,7 @@ _WARNINGS = {
     "foreign keys whose triggers are disabled are enforced here": (
         f"SELECT DISTINCT name FROM {_RELATIONS} JOIN pg_trigger ON tgrelid = c.oid WHERE tgisinternal AND tgenabled = 'D'"
     ),
-    "user mappings lose their options": "SELECT srvname || ' for ' || usename FROM pg_user_mappings WHERE umoptions IS NULL",
+    "user mappings lose their options": _HIDDEN_MAPPINGS,
     "publications are not copied": "SELECT pubname FROM pg_publication WHERE pubname <> current_setting('follow.publication')",
     "tablespaces are not copied, but their contents are": "SELECT spcname FROM pg_tablespace WHERE oid >= 16384",
     "settings that load libraries are not copied": (
@@ -112,7 +114,14 @@ _COPIES_JOBS = """
 SELECT true FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace JOIN pg_extension ON extname = 'pg_cron'
 WHERE (nspname, relname) = ('cron', 'job') AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
 """
-_PAUSED = "these pg_cron jobs will be paused, so activate them with cron.alter_job after the cutover"
+#: The jobs that a cutover activates. Those of other databases stay with their data.
+ACTIVE_JOBS = "FROM cron.job WHERE active AND database = current_database()"
+# Unlike current_setting, pg_settings omits a setting that the role may not read, or that this pg_cron does not know.
+_RUNNING_JOBS = f"""
+SELECT coalesce(jobname::text, jobid::text) {ACTIVE_JOBS}
+    AND NOT EXISTS (SELECT FROM pg_settings WHERE name = 'cron.launch_active_jobs' AND setting = 'off')
+"""
+_NAMES_MAX = 100
 #: Each gives objects, with a query that fails where a worker of the subscription would. Those have an empty search_path.
 _PROBES = {
     "has no key and a column that cannot be compared, so its updates cannot be applied: give it a primary key": f"""
@@ -243,10 +252,20 @@ async def left_out(session: Session, exclusions: Exclusions, publication: str = 
     scope = await read_scope(session, exclusions)
     await scope.apply(session)
     found = {text: sorted(await column(session, query)) for text, query in _WARNINGS.items()}
-    if unnamed(["pg_cron"], exclusions.extensions) and await column(session, _COPIES_JOBS):
-        found[_PAUSED] = sorted(await column(session, "SELECT coalesce(jobname::text, jobid::text) FROM cron.job WHERE active"))
     warnings = [*await excluded_names(session, exclusions), *scope.warnings(), *await roles.not_copied(session)]
     return [text[:TEXT_MAX] for text in (*warnings, *(f"{text}: {some(names)}" for text, names in found.items() if names))]
+
+
+async def survey(session: Session, exclusions: Exclusions) -> Survey:
+    """Return the jobs and user mappings that a cutover needs the operator's decision on."""
+
+    async def names(query: str) -> list[str]:
+        return [" ".join(name.split())[:200] for name in sorted(await column(session, query))[:_NAMES_MAX]]
+
+    mappings = await names(_HIDDEN_MAPPINGS)
+    if not (unnamed(["pg_cron"], exclusions.extensions) and await column(session, _COPIES_JOBS)):
+        return Survey(mappings=mappings)
+    return Survey(jobs=await names(_RUNNING_JOBS), jobs_elsewhere=await names(JOBS_OF_OTHER_SERVERS), mappings=mappings)
 
 
 async def unpublish_endangered(session: Session, publication: str) -> None:

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 import psycopg
 from psycopg import sql
 
+from neon_services.compute.catalog.following import held_jobs, hold_jobs
 from neon_services.compute.jobs.follow.subscriber import comparison
 from neon_services.compute.jobs.follow.subscriber.large_objects import copy_large_objects
-from neon_services.compute.jobs.follow.subscriber.publication import HAS_LARGE_OBJECTS, UNREPLICATED
+from neon_services.compute.jobs.follow.subscriber.publication import ACTIVE_JOBS, HAS_LARGE_OBJECTS, UNREPLICATED
 from neon_services.compute.jobs.follow.subscriber.subscription import Subscription
 from neon_services.compute.sessions import execute
 from neon_services.ground.errors import NeonError
@@ -49,9 +50,7 @@ class _Relation:
 
     @property
     def query(self) -> str:
-        """Return the query of the rows to copy. pg_cron's jobs are copied as inactive, because a job must not run on both
-        sides.
-        """
+        """Return the query of the rows to copy. pg_cron's jobs are inactive until the cutover, so that none runs twice."""
         columns = ("false" if (self.name, name) == ("cron.job", "active") else name for name in self.columns)
         return f"SELECT {', '.join(columns)} FROM ONLY {self.name} {self.condition}"
 
@@ -152,6 +151,11 @@ async def _copy_relation(source: Session, subscription: Subscription, relation: 
             async with subscription.changing():
                 await execute(here, "REFRESH MATERIALIZED VIEW {} WITH NO DATA", name)
         return
+    if relation.name == "cron.job":
+        jobs = await column(source, f"SELECT jobid {ACTIVE_JOBS} ORDER BY 1")
+        if jobs != await held_jobs(here):
+            async with subscription.changing():
+                await hold_jobs(here, jobs)
     checksum = f'SELECT count(*), sum(hashtextextended(ROW(found.*)::text COLLATE "C", 0)) FROM ({relation.query}) found'
     if is_populated and await rows(source, checksum) == await rows(here, checksum):
         return

@@ -100,9 +100,13 @@ async function cutOver(context) {
     h("p", "This waits until the source has stopped writing and all its commits are here. Then the branch becomes writable."),
     listed(warnings),
     checkbox("force", "The source is lost: go on with the commits that have arrived"),
+    checkbox("start_jobs", "Start pg_cron's jobs here, although the source may still run them"),
+    checkbox("drop_mapping_options", "Go on without the options of user mappings that cannot be read"),
     waiting,
   ];
-  ask("Cut over", content, "Cut over", async (/** @type {Values} */ { force }) => {
+  ask("Cut over", content, "Cut over", async (/** @type {Values} */ { force, start_jobs, drop_mapping_options }) => {
+    const accept = { start_jobs: Boolean(start_jobs), drop_mapping_options: Boolean(drop_mapping_options) };
+    if (start_jobs || drop_mapping_options) await change("PATCH", `${context.projectPath}/follow`, { accept });
     while (waiting.isConnected) {
       try {
         const done = await change("POST", path, { force: Boolean(force) });
