@@ -87,7 +87,7 @@ _MAJOR: dict[str, _Kind] = {
     "upgrade": _SWITCH,
 }
 _COMPUTE: dict[str, _Kind] = {
-    "compute_units": _UNITS,
+    "compute_units": (lambda value: value == "auto" or _UNITS[0](value), f"{_UNITS[1]}, or auto"),
     "min_compute_units": _MINIMUM,
     "suspend_after_s": _IDLE,
     "pooler_enabled": _SWITCH,
@@ -145,7 +145,7 @@ def _check_compute(entry: Entry, level: str, where: str) -> Iterator[str]:
                 "use the names in docs/reference/settings.md"
             )
     low, high = entry.get("min_compute_units"), entry.get("compute_units")
-    if low is not None and high is not None and float(low) > float(high):
+    if low is not None and high not in (None, "auto") and float(low) > float(high):
         yield f"min_compute_units of {where} in neon_projects is {low!r}: use at most its compute_units, {high}"
 
 

@@ -9,6 +9,7 @@ from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.neon_http import ApiError
 from ..module_utils.neon_public_api import ACCESS, NotFound, PublicApi, differences, one
+from ..module_utils.neon_sizes import AUTO, fitting_size
 
 DOCUMENTATION = r"""
 module: neon_endpoint
@@ -50,8 +51,16 @@ options:
     type: list
     elements: dict
   compute_units:
-    description: The endpoint's resource limit. A unit is one processor and 4 GiB of memory.
-    type: float
+    description:
+      - The endpoint's resource limit. A unit is one processor and 4 GiB of memory.
+      - With V(auto), an endpoint that still has the default size gets a limit and a guarantee that fit O(compute_hosts).
+        If it runs, it restarts.
+    type: raw
+  compute_hosts:
+    description: The C(cores), C(memory_bytes) and optionally C(guaranteed_units) of each compute host.
+    type: list
+    elements: dict
+    default: []
   min_compute_units:
     description: What the endpoint is guaranteed while it runs. A new endpoint has no guarantee, and 0 removes one.
     type: float
@@ -100,7 +109,7 @@ diff:
 """
 
 _SETTINGS = {
-    "compute_units": {"type": "float"},
+    "compute_units": {"type": "raw"},
     "min_compute_units": {"type": "float"},
     "suspend_after_s": {"type": "int"},
     "pooler_enabled": {"type": "bool"},
@@ -113,6 +122,7 @@ ARGUMENTS = ACCESS | {
     "branch": {"type": "str", "required": True},
     "read_write": {"type": "bool", "default": True},
     "standby": {"type": "bool"},
+    "compute_hosts": {"type": "list", "elements": "dict", "default": []},
     "replicas": {"type": "list", "elements": "dict", "options": _REPLICA},
     **_SETTINGS,
 }
@@ -122,14 +132,26 @@ def _identity(params: dict[str, Any]) -> dict[str, str]:
     return {"type": "read_only", "name": params["name"]} if "name" in params else {"type": "read_write"}
 
 
+def _size(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[float | None, float | None]:
+    """Return the minimum and the maximum. None leaves one as it is."""
+    low, high = params["min_compute_units"], params["compute_units"]
+    if high != AUTO:
+        return low, None if high is None else float(high)
+    has_own_size = current is not None and (current["has_minimum"] or current["autoscaling_limit_max_cu"] != 1)
+    if has_own_size or not params["compute_hosts"]:
+        return low, None
+    fitting_low, high = fitting_size(params["compute_hosts"])
+    return (fitting_low, high) if low is None else (low, max(low, high))
+
+
 def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, dict[str, Any]] | None:
     """Return the method and body of the request that is due, or None."""
     if params["state"] == "absent":
         return None if current is None else ("DELETE", {})
-    units, settings = params["compute_units"], params["pg_settings"]
+    (low, high), settings = _size(current, params), params["pg_settings"]
     wish = {
-        "autoscaling_limit_min_cu": params["min_compute_units"],
-        "autoscaling_limit_max_cu": units,
+        "autoscaling_limit_min_cu": low,
+        "autoscaling_limit_max_cu": high,
         "suspend_timeout_seconds": params["suspend_after_s"],
         "keep_sessions": params.get("keep_sessions"),
         "standby": params.get("standby"),
@@ -156,6 +178,9 @@ def _ensure(api: PublicApi, path: str, branch_id: str, endpoints: list[dict[str,
         method, body = due
         body |= {} if current else {"branch_id": branch_id}
         answer = api.change(method, path + (f"/{current['id']}" if current else ""), {"endpoint": body} if body else None)
+        is_sized = wish["compute_units"] == AUTO and body.keys() & {"autoscaling_limit_min_cu", "autoscaling_limit_max_cu"}
+        if is_sized and current and current["current_state"] != "idle":  # only a start changes the shared buffers
+            api.change("POST", f"{path}/{current['id']}/restart")
     after = {} if wish["state"] == "absent" else (current or {}) | (due[1] if due else {})
     host = (answer["endpoint"] if answer else current or {}).get("host")
     return {"changed": due is not None, "host": host, "diff": {"before": current or {}, "after": after}}
@@ -167,7 +192,7 @@ def main() -> None:
     names = [replica["name"] for replica in p["replicas"] or ()]
     if "" in names or len(set(names)) < len(names):
         module.fail_json(msg=f"the replicas of branch {p['branch']} are called {names}: give each a name of its own")
-    wishes = ([p] if p["read_write"] else []) + (p["replicas"] or [])
+    wishes = ([p] if p["read_write"] else []) + [wish | {"compute_hosts": p["compute_hosts"]} for wish in p["replicas"] or ()]
     try:
         api = PublicApi(p, check_mode=module.check_mode)
         project = api.project(p["project"])
@@ -179,7 +204,7 @@ def main() -> None:
             raise NotFound("there is no such branch")
         endpoints = api.get(f"/projects/{project['id']}/branches/{branch['id']}/endpoints")["endpoints"]
         results = [_ensure(api, f"/projects/{project['id']}/endpoints", branch["id"], endpoints, wish) for wish in wishes]
-    except (ApiError, NotFound, OSError) as error:
+    except (ApiError, NotFound, OSError, ValueError) as error:
         module.fail_json(msg=f"endpoint of branch {p['branch']} of project {p['project']}: {error}")
     primary = results.pop(0) if p["read_write"] else {"changed": False, "host": None, "diff": {"before": {}, "after": {}}}
     replicas = dict(zip(names, results, strict=True))

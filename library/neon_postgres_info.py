@@ -44,6 +44,10 @@ cores:
   description: The number of cores that the host's processes may use.
   type: int
   returned: success
+memory_bytes:
+  description: The host's memory.
+  type: int
+  returned: success
 held:
   description: The packages that apt does not upgrade.
   type: list
@@ -70,6 +74,7 @@ def main() -> None:
         builds=[{"major": major, "version": version} for major, version in versions.items() if version],
         removed=removed(versions),
         cores=len(os.sched_getaffinity(0)),
+        memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
         held=module.run_command(["apt-mark", "showhold"], check_rc=True)[1].split(),
         kept=[build.version for build in saved if not build.unsaved(KEPT)],
         probed=[str(path) for path in Path(PREFIX).glob("release-*/postgres/*/.probed")],

@@ -244,7 +244,7 @@ def nodes(groups: Groups, hostvars: HostVars) -> dict[str, list[dict[str, Any]]]
                 "id": node["name"],
                 "url": node["url"],
                 "pg_versions": list(offered),
-                **({"cores": int(cores)} if (cores := hostvars[node["name"]].get("postgres_host_cores")) else {}),
+                **({"cores": int(size["cores"])} if (size := hostvars[node["name"]].get("postgres_host_size")) else {}),
                 "zone": str(given(hostvars[node["name"]], "compute_agent_availability_zone")),
             }
             for node in known["compute_agents"]

@@ -4841,6 +4841,7 @@ components:
           - {type: integer, minimum: 0}
           - {type: 'null'}
           default: null
+        held_back: {description: It waited for its CPU limit while its host had an idle core., type: boolean, default: false}
       required: [time, cpu_cores, memory_bytes, connections, cache_hit_ratio, lag_bytes]
     RoleList:
       type: object

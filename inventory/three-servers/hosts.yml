@@ -13,7 +13,7 @@ all: # also for hosts that you add later, such as a mirror
     remote_storage_endpoint: "" # empty for AWS
     remote_storage_region: "eu-central-1"
     remote_storage_bucket: "my-neon-bucket"
-    neon_projects: [{name: first}]
+    neon_projects: [{name: first, branches: [{name: main, endpoint: {compute_units: auto}}]}]
 storage_broker: {children: {servers: {}}}
 safekeepers: {children: {servers: {}}}
 pageservers: {children: {servers: {}}}

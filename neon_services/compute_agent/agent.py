@@ -127,6 +127,9 @@ class Agent:
         endpoints = self._endpoints.values() if among is None else filter(None, map(self._endpoints.get, among))
         return {endpoint.id: problem for endpoint in endpoints if (problem := endpoint.problem())}
 
+    def held_back(self) -> list[str]:
+        return self._metering.held_back(time.time())
+
     def usage(self, changed_within_s: int | None = None, after: str | None = None) -> HostUsage:
         """Return the host's usage without asking any compute.
 

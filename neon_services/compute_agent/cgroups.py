@@ -25,7 +25,7 @@ from pathlib import Path
 
 from neon_services.compute_agent import sandbox
 from neon_services.compute_agent.directory import Directory
-from neon_services.compute_agent.resources import Resources, of_cgroup
+from neon_services.compute_agent.resources import CPU_PERIOD_US, Resources, of_cgroup
 from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES, UNRESERVED_UNITS
 from neon_services.compute_agent.template import Start, Template
 from neon_services.ground.errors import ConfigError
@@ -35,14 +35,13 @@ log = logging.getLogger(__name__)
 OWN = "_agent"  # no endpoint can have this name
 _START = "agent.start"  # nor this one; systemd refuses a leading underscore
 _WEIGHT_PER_UNIT = 176  # the largest endpoint stays within the kernel's 10,000
-_PERIOD_US = 100_000
 _KILL_TIMEOUT_MS = 5000
 
 
 def limits(compute_units: float) -> dict[str, str]:
     """Return the content of the control group's files that limit an endpoint, by file name."""
     return {
-        "cpu.max": f"{int(compute_units * _PERIOD_US)} {_PERIOD_US}",
+        "cpu.max": f"{int(compute_units * CPU_PERIOD_US)} {CPU_PERIOD_US}",
         "memory.max": str(int(compute_units * UNIT_MEMORY_BYTES)),
     }
 

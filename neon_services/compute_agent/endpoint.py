@@ -501,7 +501,8 @@ class Endpoint:
             await self._place.trash.empty()
         if self._place.parking is not None:
             await self._place.parking.make_room()
-        sized = self._place.settings.machine.start_settings(reserved_units, wanted.compute_units)
+        machine = self._place.settings.machine
+        sized = machine.start_settings(reserved_units, wanted.compute_units, is_always_on=wanted.idle_timeout_s is None)
         before = None if self.file is None else self.file.first_port
         file = EndpointFile(wanted, self._place.choose_port(self.id, before), reserved_units, sized, str(lib_dir()))
         if before != file.first_port:

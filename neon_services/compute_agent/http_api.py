@@ -116,7 +116,7 @@ class HttpApi:
     async def _status(self, _: web.Request) -> web.Response:
         majors = sorted(int(path.parts[-3]) for path in self._pg_distrib_dir.glob("[0-9]*/bin/postgres"))
         status = {"id": self._id, "version": __version__, "pg_versions": majors, "slow_path": self._slow_path}
-        return json_response(status | self._agent.room())
+        return json_response(status | self._agent.room() | {"held_back": self._agent.held_back()})
 
     async def _running(self, _: web.Request) -> web.Response:
         return json_response(self._agent.running() | {"clock": time.monotonic()})

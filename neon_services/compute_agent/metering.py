@@ -11,11 +11,12 @@ import time
 from collections import deque
 from collections.abc import Mapping, Set
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from pathlib import Path
 
 import msgspec
 
-from neon_services.compute_agent.resources import Resources
+from neon_services.compute_agent.resources import CPU_PERIOD_US, Resources
 from neon_services.compute_agent.sample_history import SLOT_S, SampleHistory
 from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES
 from neon_services.ground.durable import replace_durably
@@ -56,6 +57,13 @@ def _ratio(before: Reading, now: Reading, *names: str) -> float | None:
     return None if hits is None or misses is None or not hits + misses else round(hits / (hits + misses), 4)
 
 
+def _is_held_back(before: Reading, now: Reading) -> bool:
+    """Return whether the endpoint has reached its CPU limit in most periods, although the host had a whole core idle."""
+    seconds, old, new = now.at - before.at, before.resources, now.resources
+    throttled_s = (new.throttled_periods - old.throttled_periods) * CPU_PERIOD_US / 1e6
+    return bool(old.host_idle_s) and 2 * throttled_s > seconds and new.host_idle_s - old.host_idle_s >= seconds
+
+
 def _sample(before: Reading, now: Reading) -> Sample:
     cores = None
     if now.resources.cpu_s is not None and before.resources.cpu_s is not None and now.at > before.at:
@@ -67,7 +75,9 @@ def _sample(before: Reading, now: Reading) -> Sample:
     rows, deadlocks = _increase(before, now, "rows"), _increase(before, now, "deadlocks")
     rate = None if rows is None or now.at <= before.at else round(rows / (now.at - before.at), 2)
     recent = *cache, rate, deadlocks, now.figures.get("size_bytes")
-    return Sample(now.at, cores, now.resources.memory_bytes, now.figures.get("connections"), ratio, lag, *limits, *recent)
+    sample = Sample(now.at, cores, now.resources.memory_bytes, now.figures.get("connections"), ratio, lag, *limits, *recent)
+    sample.held_back = _is_held_back(before, now)
+    return sample
 
 
 class Metering:
@@ -122,6 +132,14 @@ class Metering:
         """Return the endpoint's samples of the last ``WINDOW_S``."""
         kept = self._recent[endpoint_id][1] if endpoint_id in self._recent else ()
         return Samples(INTERVAL_S, [sample for sample in kept if sample.time > now - WINDOW_S])
+
+    def held_back(self, now: float) -> list[str]:
+        """Return the endpoints that their CPU limit has held back for half a minute of the last five."""
+        return [
+            endpoint_id
+            for endpoint_id, (_, samples) in self._recent.items()
+            if sum(one.held_back for one in takewhile(lambda one: one.time > now - 300, reversed(samples))) * INTERVAL_S >= 30
+        ]
 
     async def history(self, endpoint_id: str, since: float) -> Samples:
         """Return the saved samples, merged into longer intervals. Raises OSError."""

@@ -8,6 +8,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+CPU_PERIOD_US = 100_000
+
 
 @dataclass(frozen=True, slots=True)
 class Resources:
@@ -15,6 +17,8 @@ class Resources:
 
     cpu_s: float | None = None  #: the CPU time since the compute's start
     memory_bytes: int | None = None
+    throttled_periods: int = 0  #: in so many periods of ``cpu.max``, the endpoint has waited for its limit
+    host_idle_s: float = 0  #: the idle time of all of the host's CPUs
 
 
 def _sum_of(path: Path, *names: str) -> int:
@@ -25,7 +29,10 @@ def of_cgroup(group: Path) -> Resources:
     """Read a control group's CPU time and memory. ``cpu.stat`` exists even without the CPU controller. Raises OSError."""
     memory = group / "memory.stat"
     cpu_s = _sum_of(group / "cpu.stat", "usage_usec") / 1e6
-    return Resources(cpu_s, _sum_of(memory, "anon", "shmem") if memory.exists() else None)
+    with open("/proc/stat") as host:
+        idle_s = sum(map(int, host.readline().split()[4:6])) / os.sysconf("SC_CLK_TCK")  # with the waits for disks
+    throttled = _sum_of(group / "cpu.stat", "nr_throttled")
+    return Resources(cpu_s, _sum_of(memory, "anon", "shmem") if memory.exists() else None, throttled, idle_s)
 
 
 def of_process_tree(root: int) -> Resources:

@@ -8,7 +8,8 @@ from neon_services.ground.cores import usable_cores
 UNIT_MEMORY_BYTES = 4 << 30  # what one compute unit has, beside one processor
 #: An endpoint without a minimum competes for CPU time as if it had this one, and --max-running assumes its memory.
 UNRESERVED_UNITS = 1 / 16
-SHARED_BUFFERS_MB = (128, 4096)  # at least, at most: beyond that the kernel's cache, which can shrink, serves nearly as well
+#: At least, and at most for an endpoint that is suspended when idle, because Postgres initializes each buffer at its start.
+SHARED_BUFFERS_MB = (128, 4096)
 CONNECTIONS = (100, 4000)
 CONNECTIONS_PER_UNIT = 450
 _UNIT_MB = UNIT_MEMORY_BYTES >> 20
@@ -35,11 +36,17 @@ class Machine:
         """
         return min(self.cpus, round(4 * self.memory_bytes / UNIT_MEMORY_BYTES) / 4)
 
-    def start_settings(self, reserved_units: float, max_units: float) -> dict[str, str]:
+    def memory_limit_mb(self, max_units: float) -> int:
+        """Return the memory that an endpoint may use. An eighth of the machine's remains for the other services."""
+        return int(min(max_units * UNIT_MEMORY_BYTES, self.memory_bytes * 7 / 8)) >> 20
+
+    def start_settings(self, reserved_units: float, max_units: float, *, is_always_on: bool = False) -> dict[str, str]:
         """Return the size-dependent settings that change only with a restart."""
         connections = int(self._memory_units(max_units) * CONNECTIONS_PER_UNIT)
+        reserved_mb, max_mb = (int(self._memory_units(units) * _UNIT_MB) for units in (reserved_units, max_units))
+        shared_mb = _within(SHARED_BUFFERS_MB, reserved_mb // 4)
         settings = {
-            "shared_buffers": f"{_within(SHARED_BUFFERS_MB, int(self._memory_units(reserved_units) * _UNIT_MB / 4))}MB",
+            "shared_buffers": f"{max(shared_mb, min(reserved_mb // 2, max_mb // 4)) if is_always_on else shared_mb}MB",
             "max_connections": _within(CONNECTIONS, connections),
             "max_worker_processes": max(8, 2 * self._cpus(max_units) + 4) + _CACHE_WORKERS,
             "autovacuum_max_workers": _within((3, 8), self._cpus(max_units) // 2),

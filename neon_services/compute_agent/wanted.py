@@ -14,7 +14,7 @@ from typing import Annotated, Any, Self
 
 from msgspec import Meta, Struct
 
-from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES, Machine
+from neon_services.compute_agent.sizing import Machine
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.validation import convert
 
@@ -218,7 +218,7 @@ class EndpointFile:
             local |= {"ssl": "on", "ssl_cert_file": str(directory / TLS_FILE), "ssl_key_file": str(directory / TLS_FILE)}
         defaults = self.start_settings | host.machine.live_settings(self.wanted.compute_units)
         first, last = ([{"name": n, "value": v, "vartype": "string"} for n, v in part.items()] for part in (defaults, local))
-        memory_mb = min(int(self.wanted.compute_units * UNIT_MEMORY_BYTES), host.machine.memory_bytes) >> 20
+        memory_mb = host.machine.memory_limit_mb(self.wanted.compute_units)
         spec = spec | {"memory_limit_mb" if host.limits_memory else "memory_mb": memory_mb}
         whole = {
             **self.wanted.config,

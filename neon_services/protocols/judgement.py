@@ -185,5 +185,7 @@ def _notes(nodes: Sequence[NodeReport], mirror: MirrorStatus | Down | None) -> I
     for node in nodes:
         if isinstance(node.status, PageserverStatus) and (days := node.status.scrub_days):
             yield f"Pageserver {node.id} needs {days} days for one scrub, because of scrub_bytes_per_period."
+        for endpoint_id in node.status.held_back if isinstance(node.status, AgentStatus) else ():
+            yield f"Endpoint {endpoint_id} waits for its CPU limit while {node.id} has idle cores: raise its maximum size."
     if isinstance(mirror, MirrorStatus):
         yield f"The mirror is {mirror.lag_s:.0f} s behind the bucket."

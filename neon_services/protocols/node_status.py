@@ -31,6 +31,7 @@ class AgentStatus(Struct, frozen=True):
     running: int = 0
     max_running: int | None = None  #: 0 when its disk is full
     slow_path: str = ""  #: why its walproposers lack the compiled library
+    held_back: list[str] = []  #: the endpoints that have lately waited for their CPU limit while the host was idle
 
 
 class MirrorStatus(Struct, frozen=True):

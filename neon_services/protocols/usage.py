@@ -92,6 +92,7 @@ class Sample(Struct):
     rows_per_second: Annotated[Amount | None, about("Inserted, updated and deleted.")] = None
     deadlocks: Annotated[Count | None, about("In the interval.")] = None
     size_bytes: Annotated[Count | None, about("The branch's logical size. Only a primary knows it.")] = None
+    held_back: Annotated[bool, about("It waited for its CPU limit while its host had an idle core.")] = False
 
 
 class Samples(Struct):

@@ -56,6 +56,18 @@ def test_a_larger_cache_is_advised_only_if_the_working_set_does_not_fit(tab, pro
     expect(tab.main.get_by_text("A larger cache would help")).to_have_count(warnings)
 
 
+@pytest.mark.parametrize(("held_back", "warnings"), [(3, 1), (2, 0)])
+def test_a_larger_size_is_advised_if_the_limit_holds_the_endpoint_back(tab, project, held_back, warnings):
+    def at_the_limit(route):
+        sample = {"time": time.strftime("%FT%TZ", time.gmtime()), "cpu_cores": 1}
+        route.fulfill(json=route.fetch().json() | {"samples": [sample | {"held_back": n < held_back} for n in range(5)]})
+
+    tab.page.route("**/endpoints/*/metrics*", at_the_limit)
+    tab.open(f"{project.path}/monitoring")
+    expect(tab.page.get_by_role("img", name="CPU cores: at most 1")).to_be_visible()
+    expect(tab.main.get_by_text("waits for its CPU limit")).to_have_count(warnings)
+
+
 def test_a_blocked_query_is_shown_below_its_blocker_and_both_are_stopped(tab, project):
     project.sql("CREATE TABLE contested AS SELECT 1 AS i")
     tab.open(f"{project.path}/activity")

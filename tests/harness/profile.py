@@ -24,6 +24,8 @@ CORES = PRODUCTION_CORES
 MESH_NETWORK = "10.213.0.0/16"
 #: In the words of the inventory, and of the public API.
 ENDPOINT = {"standby": True, "keep_sessions": True, "suspend_after_s": -1}
+#: Only the stories that begin with init.yml have it, because earlier releases refuse it.
+SIZE = {"compute_units": "auto"}
 API_ENDPOINT = {name.replace("suspend_after_s", "suspend_timeout_seconds"): value for name, value in ENDPOINT.items()}
 #: Postgres's defaults compile only costly statements, which few tests have. These settings compile every statement.
 EVERYTHING_COMPILED = {"jit_above_cost": "0"}

@@ -223,6 +223,8 @@ def expect_production(cluster):
 
     wait_until(lambda: "The backup of first/main is" in on_first("neon-admin status"), "the first backup", 300)
     primary(cluster)
+    if cluster.ask("SHOW shared_buffers") == [["128MB"]]:
+        raise Failed("the database has not taken its size from the servers")
     for server in SERVERS:
         cluster.lab("exec", server, "--", "systemctl", "is-active", "prometheus")
         cluster.lab("exec", server, "--", "systemctl", "is-active", "floating_address")

@@ -60,8 +60,8 @@ def test_the_profile_is_what_init_writes_for_production():
     written = yaml.safe_load(template.render(answers))["all"]["vars"]
     told = Cluster("new", {})
     assert written["mesh_network"] == told.variables["mesh_network"] == profile.MESH_NETWORK
-    for variables in (written, told.variables):
-        assert variables["neon_projects"][0]["branches"][0] == {"name": "main", "endpoint": profile.ENDPOINT}
+    for variables, size in ((written, profile.SIZE), (told.variables, {})):
+        assert variables["neon_projects"][0]["branches"][0] == {"name": "main", "endpoint": profile.ENDPOINT | size}
         assert variables["proxy_floating_address"]
     assert told.suite == profile.RELEASE
 

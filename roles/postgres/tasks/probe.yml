@@ -26,7 +26,10 @@
       loop: "{{ __postgres_found.builds | default([]) }}"
       when: __postgres_mark not in __postgres_found.probed
 
-    - name: Record the majors and the cores that this host can offer
+    - name: Record the majors, cores and memory that this host can offer
       ansible.builtin.set_fact:
         postgres_offered: "{{ __postgres_found.builds | map(attribute='major') | list }}"
-        postgres_host_cores: "{{ __postgres_found.cores }}"
+        postgres_host_size:
+          cores: "{{ __postgres_found.cores }}"
+          memory_bytes: "{{ __postgres_found.memory_bytes }}"
+          guaranteed_units: "{{ compute_agent_compute_units | default(omit) }}"

@@ -75,8 +75,8 @@ argument_specs:
                 type: bool
               endpoint:
                 description: >-
-                  Its endpoint, with the optional keys compute_units, min_compute_units, suspend_after_s (-1 for never), standby,
-                  keep_sessions, pooler_enabled and pg_settings.
+                  Its endpoint, with the optional keys compute_units (auto fits it to the servers), min_compute_units,
+                  suspend_after_s (-1 for never), standby, keep_sessions, pooler_enabled and pg_settings.
                 type: dict
               replicas:
                 description: Its read replicas. Each has a name, and may have the keys of endpoint except standby, and state (present or absent).

@@ -38,6 +38,8 @@
     project: "{{ item.0.name }}"
     branch: "{{ item.1.name }}"
     compute_units: "{{ item.1.endpoint.compute_units | default(omit) }}"
+    compute_hosts: "{{ groups.computes | default([]) | map('extract', hostvars) | selectattr('postgres_host_size', 'defined')
+      | map(attribute='postgres_host_size') | list }}"
     min_compute_units: "{{ item.1.endpoint.min_compute_units | default(omit) }}"
     suspend_after_s: "{{ item.1.endpoint.suspend_after_s | default(omit) }}"
     pg_settings: "{{ item.1.endpoint.pg_settings | default(omit) }}"

@@ -152,3 +152,27 @@ def test_without_a_connection_string_the_error_is_the_owners(load, refused) -> N
     module = load("library/neon_connection.py")
     with pytest.raises(module.ApiError, match="no password of R&D"):
         module.connection_uri(Logins(module.ApiError, **refused), "/projects/shop", MAIN)
+
+
+def host(cores, gigabytes, guaranteed_units=0):
+    return {"cores": cores, "memory_bytes": int(gigabytes * 0.98 * 2**30), "guaranteed_units": guaranteed_units}
+
+
+@pytest.mark.parametrize(
+    ("hosts", "size"),
+    [
+        ([host(8, 32)], (4, 8)),
+        ([host(16, 16)], (2, 16)),
+        ([host(4, 64)], (2, 11.75)),
+        ([host(32, 128), host(2, 2)], (0.25, 2)),
+        ([host(8, 32, guaranteed_units=3)], (1.5, 8)),
+        ([host(192, 1024)], (56, 56)),
+    ],
+)
+def test_an_automatic_size_fits_every_host_and_replaces_no_chosen_size(endpoint, hosts, size):
+    wish = arguments(endpoint, project="p", branch="main", compute_units="auto", compute_hosts=hosts)
+    default = {"has_minimum": False, "autoscaling_limit_min_cu": 0.25, "autoscaling_limit_max_cu": 1}
+    sized = dict(zip(("autoscaling_limit_min_cu", "autoscaling_limit_max_cu"), size, strict=True))
+    assert endpoint.plan(default, wish) == ("PATCH", sized)
+    for chosen in (sized | {"has_minimum": True}, {"autoscaling_limit_max_cu": 0.5}, {"has_minimum": True}):
+        assert endpoint.plan(default | chosen, wish) is None

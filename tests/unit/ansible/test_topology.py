@@ -117,7 +117,7 @@ def test_what_a_control_plane_needs(problems: Any, controlled: Inventory, spoil:
 
 def test_the_control_plane_hears_of_all_nodes(topology: ModuleType, controlled: Inventory) -> None:
     controlled.hostvars["sk2"]["safekeeper_availability_zone"] = "b"
-    controlled.hostvars["compute3"].update(postgres_offered=[17], postgres_host_cores="32")
+    controlled.hostvars["compute3"].update(postgres_offered=[17], postgres_host_size={"cores": "32"})
     found = topology.nodes(controlled.groups, controlled.hostvars)
     assert found["safekeepers"][1] == {"id": 2, "host": "10.0.0.3", "port": 5454, "http_port": 7676, "zone": "b"}
     assert found["pageservers"] == [

@@ -1,7 +1,11 @@
 """Meters and samples from the readings of computes."""
 
+from dataclasses import replace
+
 from neon_services.compute_agent.metering import WINDOW_S, Metering, Reading
 from neon_services.compute_agent.resources import Resources, of_cgroup
+from neon_services.protocols.judgement import NodeReport, judge
+from neon_services.protocols.node_status import COMPUTE_HOST, AgentStatus
 from neon_services.protocols.usage import METER_LIFE_S, Counters, Sample
 
 
@@ -47,6 +51,20 @@ def test_samples_are_rates_within_a_run(tmp_path):
 
 def test_a_cgroup_may_lack_the_memory_controller(tmp_path):
     (tmp_path / "cpu.stat").write_text("usage_usec 1500000\nuser_usec 1000000\n")
-    assert of_cgroup(tmp_path) == Resources(1.5, None)
+    assert replace(of_cgroup(tmp_path), host_idle_s=0) == Resources(1.5, None)
+    (tmp_path / "cpu.stat").write_text("usage_usec 1500000\nnr_periods 9\nnr_throttled 4\n")
     (tmp_path / "memory.stat").write_text("anon 100\nfile 9000\nshmem 20\nanon_thp 7\n")
-    assert of_cgroup(tmp_path) == Resources(1.5, 120)
+    assert replace(of_cgroup(tmp_path), host_idle_s=0) == Resources(1.5, 120, 4)
+    assert of_cgroup(tmp_path).host_idle_s > 0
+
+
+def test_the_status_names_an_endpoint_that_its_limit_holds_back_on_an_idle_host(tmp_path):
+    metering = Metering(tmp_path / "usage")
+    for name, throttled, idle_s in (("limited", 90, 30), ("on a busy host", 90, 5), ("in bursts", 20, 30)):
+        for n in range(1, 5):
+            metering.add_sample(name, Reading("p", "br", 1, 0, 10 * n, Resources(10 * n, 0, throttled * n, idle_s * n), {}))
+    assert metering.held_back(50) == ["limited"] and metering.held_back(330) == []
+    node = NodeReport(COMPUTE_HOST, "one", "", "", None, AgentStatus(held_back=["limited"]))
+    assert judge([node], [], {}).notes == [
+        "Endpoint limited waits for its CPU limit while one has idle cores: raise its maximum size."
+    ]

@@ -34,6 +34,17 @@ def test_settings_follow_the_units_as_far_as_the_host_has_them(machine, low, hig
     )
 
 
+@pytest.mark.parametrize(
+    ("low", "high", "expected"), [(0, 8, "128MB"), (2, 2, "2048MB"), (2, 8, "4096MB"), (28, 56, "57344MB")]
+)
+def test_an_endpoint_without_cold_starts_gets_more_shared_buffers(low, high, expected):
+    assert LARGE.start_settings(low, high, is_always_on=True)["shared_buffers"] == expected
+
+
+def test_an_endpoint_leaves_memory_to_the_other_services():
+    assert [Machine(8, 16 << 30).memory_limit_mb(units) for units in (1, 8)] == [4096, 14336]
+
+
 def test_guarantees():
     assert (Machine(8, int(15.6 * 2**30)).units, Machine(2, 64 << 30).units) == (4, 2)
     assert guarantees(0) == {"cpu.weight": "11", "memory.low": "0"}

@@ -36,6 +36,12 @@ function cacheAdvice(samples) {
   return warning(`${sizes} A larger cache would help if these pages are read repeatedly.`);
 }
 
+/** The status of the cluster has the same rule: three of the last thirty samples. @param {Record<string, any>[]} samples */
+function sizeAdvice(samples) {
+  if (samples.slice(-30).filter((one) => one.held_back).length < 3) return null;
+  return warning("This endpoint waits for its CPU limit while its host has idle cores. Raise its maximum size on the branch's page.");
+}
+
 /** @param {import("../lib/context.js").Context} context */
 export default function monitoringPage(context) {
   const [place, endpoints] = [h("div"), endpointPicker(context, () => show(place, charts))];
@@ -68,6 +74,7 @@ export default function monitoringPage(context) {
     const merged = interval > 10 && ": the mean of CPU and hit rate, and the peak of the others";
     return h(
       ".stack",
+      sizeAdvice(samples),
       cacheAdvice(samples),
       h(
         ".columns",
