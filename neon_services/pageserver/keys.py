@@ -113,6 +113,12 @@ def slru_page(kind: int, page: int) -> Halves:
     return slru_block(kind, page // SLRU_PAGES_PER_SEGMENT, page % SLRU_PAGES_PER_SEGMENT)
 
 
+def slru_pages(kind: int, pages: np.ndarray) -> tuple[U64Array, U64Array]:
+    """Return the keys of many SLRU pages, as columns."""
+    segment, block = np.divmod(pages.astype(np.uint64), np.uint64(SLRU_PAGES_PER_SEGMENT))
+    return np.full(len(pages), slru_block(kind, 0, 0)[0], np.uint64), segment << np.uint64(40) | block
+
+
 def slru_segment_size(kind: int, segment: int) -> Halves:
     """Return the key of an SLRU segment's size, whose value is the pages as a little-endian u32."""
     return make_key(1, kind, 1, segment, 0, SIZE_BLOCK)

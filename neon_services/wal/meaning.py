@@ -1,4 +1,4 @@
-"""What a WAL record says about other things than pages: the one place that knows the layouts of such records.
+"""What a WAL record says about other things than pages. record_columns.py parses the frequent ones in bulk.
 
 The pageserver's ingest carries out what ``meaning_of`` gives; safekeepers send what ``metadata_of`` gives to pageservers that
 receive interpreted WAL. Layouts are Postgres's, little-endian; what differs between majors is in ground/postgres_majors.py.
@@ -25,6 +25,7 @@ from neon_services.wal.record_kinds import (
     DBASE_CREATE_FILE_COPY,
     LOGICAL_MESSAGE,
     MULTIXACT,
+    MULTIXACT_CREATE,
     RELMAP,
     REPLORIGIN,
     SMGR,
@@ -38,9 +39,9 @@ _SMGR_CREATE, _SMGR_TRUNCATE = 0x10, 0x20
 _CLOG_ZERO_PAGE, _CLOG_TRUNCATE = 0x00, 0x10
 _COMMIT_TS_ZERO_PAGE, _COMMIT_TS_TRUNCATE = 0x00, 0x10
 _DBASE_CREATE_WAL_LOG, _DBASE_DROP = 0x10, 0x20
-_MULTIXACT_ZERO_OFFSETS_PAGE, _MULTIXACT_ZERO_MEMBERS_PAGE, _MULTIXACT_CREATE, _MULTIXACT_TRUNCATE = 0x00, 0x10, 0x20, 0x30
+_MULTIXACT_ZERO_OFFSETS_PAGE, _MULTIXACT_ZERO_MEMBERS_PAGE, _MULTIXACT_TRUNCATE = 0x00, 0x10, 0x30
 _RELMAP_UPDATE = 0x00
-_STANDBY_LOCK, _RUNNING_XACTS = 0x00, 0x10
+_RUNNING_XACTS = 0x10
 _REPLORIGIN_SET, _REPLORIGIN_DROP = 0x00, 0x10
 _LOGICAL_MESSAGE = 0x00
 _XACT_ENDS = {
@@ -92,23 +93,9 @@ class CommitTsTruncate(NamedTuple):
     oldest_xid: int
 
 
-class ExclusiveLocks(NamedTuple):
-    """Transactions hold ACCESS EXCLUSIVE locks; each is an xid, a database and a relation."""
-
-    locks: tuple[tuple[int, int, int], ...]
-
-
-class XidAssignment(NamedTuple):
-    """Subtransactions belong to a top-level transaction. A backend says so after each 64."""
-
-    xid: int
-    subxids: tuple[int, ...]
-
-
 #: What interpreted WAL has no metadata records for.
 _Unsent = Checkpoint | NextOid | SettingsChange | DatabaseCreateEmpty | CommitTsZeroPage | CommitTsTruncate
-_ForStandbys = ExclusiveLocks | XidAssignment
-Meaning = md.MetadataRecord | _Unsent | _ForStandbys
+Meaning = md.MetadataRecord | _Unsent
 
 
 def meaning_of(record: Record) -> Meaning | None:
@@ -121,10 +108,8 @@ def metadata_of(record: Record) -> md.MetadataRecord | None:
     """Return the record's metadata as Neon sends it. Records of the XLOG resource manager go to the pageserver unparsed."""
     if record.rmid == XLOG:
         return md.XlogRaw(record.opcode, record.end_lsn, record.main)
-    if (record.rmid, record.opcode) in ((STANDBY, _STANDBY_LOCK), (XACT, xact.ASSIGNMENT)):
-        return None  # parsing thousands of locks would be in vain
     meaning = meaning_of(record)
-    return None if isinstance(meaning, _Unsent | _ForStandbys) else meaning
+    return None if isinstance(meaning, _Unsent) else meaning
 
 
 def _xlog(record: Record) -> Meaning | None:
@@ -144,9 +129,6 @@ def _xlog(record: Record) -> Meaning | None:
 def _xact(record: Record) -> Meaning | None:
     if record.opcode == xact.PREPARE:
         return md.Prepare(record.xid, record.main)
-    if record.opcode == xact.ASSIGNMENT:
-        top, count = record.unpack("II")
-        return XidAssignment(top, record.unpack(f"{min(count, len(record.main))}I", 8))
     made = _XACT_ENDS.get(record.opcode)
     if made is None:
         return None
@@ -218,7 +200,7 @@ def _multixact(record: Record) -> Meaning | None:
     if record.opcode in (_MULTIXACT_ZERO_OFFSETS_PAGE, _MULTIXACT_ZERO_MEMBERS_PAGE):
         kind = md.OFFSETS_KIND if record.opcode == _MULTIXACT_ZERO_OFFSETS_PAGE else md.MEMBERS_KIND
         return md.MultiXactZeroPage(kind, *divmod(_page_number(record)[0], SLRU_PAGES_PER_SEGMENT))
-    if record.opcode == _MULTIXACT_CREATE:
+    if record.opcode == MULTIXACT_CREATE:
         multixact, offset, count = record.unpack("III")
         flat = record.unpack(f"{2 * min(count, len(record.main))}I", 12)
         return md.MultiXactCreate(multixact, offset, count, tuple(zip(flat[::2], flat[1::2], strict=True)))
@@ -236,9 +218,6 @@ def _relmap(record: Record) -> Meaning | None:
 
 
 def _standby(record: Record) -> Meaning | None:
-    if record.opcode == _STANDBY_LOCK:
-        flat = record.unpack(f"{3 * min(record.unpack('I')[0], len(record.main))}I", 4)
-        return ExclusiveLocks(tuple(zip(flat[::3], flat[1::3], flat[2::3], strict=True)))
     return md.RunningXacts(*record.unpack("I", 16)) if record.opcode == _RUNNING_XACTS else None
 
 

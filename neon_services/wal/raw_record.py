@@ -1,12 +1,13 @@
 """One decoded record as an object, for the records that concern more than pages."""
 
 import struct
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.wal import xact
-from neon_services.wal.record_kinds import XACT
+from neon_services.wal.record_kinds import XACT, I64Array
 from neon_services.wal.records import WalBatch
 
 
@@ -24,18 +25,15 @@ class Record(NamedTuple):
     @classmethod
     def of(cls, batch: WalBatch, row: int, pg_major: int) -> "Record":
         """The record of one row of a batch."""
-        record = batch.records[row]
-        start = int(record["blob_off"]) + 8
-        main = start + int(record["main_off"])
-        return cls(
-            end_lsn=Lsn(int(record["end_lsn"])),
-            xid=int(record["xid"]),
-            rmid=int(record["rmid"]),
-            info=int(record["info"]),
-            main=batch.blob[main : main + int(record["main_len"])],
-            raw=batch.blob[start : start + int(record["tot_len"])],
-            pg_major=pg_major,
-        )
+        return next(cls.each(batch, [row], pg_major))
+
+    @classmethod
+    def each(cls, batch: WalBatch, rows: Sequence[int] | I64Array, pg_major: int) -> Iterator["Record"]:
+        """Yield the records of these rows of a batch."""
+        records, blob = batch.records.take(rows).tolist(), batch.blob
+        for _, end_lsn, blob_off, tot_len, xid, main_off, main_len, _, _, rmid, info, _ in records:
+            raw = blob[blob_off + 8 : blob_off + 8 + tot_len]
+            yield cls(end_lsn, xid, rmid, info, raw[main_off : main_off + main_len], raw, pg_major)
 
     @property
     def opcode(self) -> int:

@@ -1,7 +1,7 @@
 """Which records of a batch are of which kind, in columns.
 
-Most records change pages, are images of pages, or end a transaction and say nothing but when. Who handles WAL finds those here
-and handles them in bulk; only the others are worth a look one by one (see meaning.py).
+Most records change pages, are images of pages, end a transaction or create a multixact. Code that handles WAL finds those here
+and handles them in bulk (record_columns.py); only the others are worth a look one by one (meaning.py).
 """
 
 import numpy as np
@@ -17,6 +17,7 @@ BoolArray = npt.NDArray[np.bool_]
 XLOG, XACT, SMGR, CLOG, DBASE, TABLESPACE, MULTIXACT, RELMAP, STANDBY, HEAP2, HEAP = range(11)
 COMMIT_TS, REPLORIGIN, LOGICAL_MESSAGE, NEON = 18, 19, 21, 134
 CHECKPOINT_SHUTDOWN = DBASE_CREATE_FILE_COPY = 0x00
+MULTIXACT_CREATE, STANDBY_LOCK, _STANDBY_INVALIDATIONS = 0x20, 0x00, 0x20
 _FPI_FOR_HINT, FPI = 0xA0, 0xB0
 _MORE_THAN_PAGES = np.zeros(256, bool)
 _MORE_THAN_PAGES[[XLOG, XACT, SMGR, CLOG, DBASE, MULTIXACT, RELMAP, STANDBY, COMMIT_TS, REPLORIGIN, LOGICAL_MESSAGE]] = True
@@ -30,20 +31,37 @@ def are_about_more_than_pages(records: np.ndarray) -> BoolArray:
     return _MORE_THAN_PAGES.take(records["rmid"])
 
 
+def are_of_kind(records: np.ndarray, rmid: int, *opcodes: int) -> BoolArray:
+    """Records of one resource manager that have one of these operation codes."""
+    wanted = np.zeros(256, bool)
+    wanted[list(opcodes)] = True
+    return (records["rmid"] == rmid) & wanted.take(records["info"] & np.uint8(xact.OPCODE_MASK if rmid == XACT else 0xF0))
+
+
+def are_invalidations(records: np.ndarray) -> BoolArray:
+    """Records that only invalidate the caches of a standby or of logical decoding."""
+    return are_of_kind(records, XACT, xact.INVALIDATIONS) | are_of_kind(records, STANDBY, _STANDBY_INVALIDATIONS)
+
+
+def are_multixacts_or_for_standbys(records: np.ndarray) -> BoolArray:
+    """Records that create a multixact, or tell a standby of exclusive locks or subtransactions."""
+    for_standbys = are_of_kind(records, STANDBY, STANDBY_LOCK) | are_of_kind(records, XACT, xact.ASSIGNMENT)
+    return for_standbys | are_of_kind(records, MULTIXACT, MULTIXACT_CREATE)
+
+
 def are_page_images(records: np.ndarray) -> BoolArray:
     """Records that are full-page images and nothing else."""
-    opcode = records["info"] & np.uint8(0xF0)
-    return (records["rmid"] == XLOG) & ((opcode == FPI) | (opcode == _FPI_FOR_HINT)) & (records["main_len"] == 0)
+    return are_of_kind(records, XLOG, FPI, _FPI_FOR_HINT) & (records["main_len"] == 0)
 
 
 def are_shutdown_checkpoints(records: np.ndarray) -> BoolArray:
     """Records that say exactly where the counters stand."""
-    return (records["rmid"] == XLOG) & (records["info"] & np.uint8(0xF0) == CHECKPOINT_SHUTDOWN)
+    return are_of_kind(records, XLOG, CHECKPOINT_SHUTDOWN)
 
 
 def are_database_copies(records: np.ndarray) -> BoolArray:
     """Records that make a database by copying files, so that their effect depends on all records before."""
-    return (records["rmid"] == DBASE) & (records["info"] & np.uint8(0xF0) == DBASE_CREATE_FILE_COPY)
+    return are_of_kind(records, DBASE, DBASE_CREATE_FILE_COPY)
 
 
 def are_plain_xact_ends(records: np.ndarray) -> BoolArray:

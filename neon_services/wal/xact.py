@@ -13,9 +13,10 @@ from neon_services.ground.postgres_majors import postgres_major
 COMMIT, PREPARE, ABORT, COMMIT_PREPARED, ABORT_PREPARED, INVALIDATIONS = 0x00, 0x10, 0x20, 0x30, 0x40, 0x60
 ASSIGNMENT = 0x50
 OPCODE_MASK, HAS_INFO = 0x70, 0x80
-HAS_DATABASE, SUBXACTS, RELATIONS, INVALS, _TWOPHASE, _ORIGIN, _GID, DROPPED_STATS = 1, 2, 4, 8, 16, 32, 128, 256
+HAS_DATABASE, SUBXACTS, RELATIONS, INVALS, TWOPHASE, ORIGIN, _GID, DROPPED_STATS = 1, 2, 4, 8, 16, 32, 128, 256
 _PREPARE_HEADER = struct.Struct("<8xI4xq4xI22xHQ8x")  # xid, time, subtransactions, length of the gid, origin's LSN
-_BLOCK_ID_ORIGIN, _BLOCK_ID_TOPLEVEL_XID = 253, 252
+RECORD_HEADER = 24
+BLOCK_ID_ORIGIN, _BLOCK_ID_TOPLEVEL_XID = 253, 252
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,12 +63,12 @@ def parse_xact(info: int, main: bytes, pg_major: int) -> XactRecord:
             offset += 4 + size * struct.unpack_from("<I", main, offset)[0]
         if xinfo & INVALS and info & OPCODE_MASK in (COMMIT, COMMIT_PREPARED):
             offset += 4 + 16 * struct.unpack_from("<I", main, offset)[0]
-        if xinfo & _TWOPHASE:
+        if xinfo & TWOPHASE:
             (twophase_xid,) = struct.unpack_from("<I", main, offset)
             offset += 4
             if xinfo & _GID:
                 offset = main.index(b"\0", offset) + 1
-        if xinfo & _ORIGIN:
+        if xinfo & ORIGIN:
             origin_lsn, origin_time_us = struct.unpack_from("<Qq", main, offset)
         return XactRecord(time_us, subxacts, relations, twophase_xid, origin_lsn, origin_time_us, xinfo, db, spc)
     except (struct.error, ValueError) as error:
@@ -86,9 +87,9 @@ def parse_prepare(main: bytes) -> XactRecord:
 
 def record_origin(raw: bytes) -> int:
     """The replication origin in the header of a record without block references; 0 when there is none."""
-    offset = 24
+    offset = RECORD_HEADER
     while offset + 3 <= len(raw):
-        if raw[offset] == _BLOCK_ID_ORIGIN:
+        if raw[offset] == BLOCK_ID_ORIGIN:
             return int.from_bytes(raw[offset + 1 : offset + 3], "little")
         if raw[offset] != _BLOCK_ID_TOPLEVEL_XID:
             return 0

@@ -37,6 +37,7 @@ _TABLES, _TABLE_PAGES = 4, 128  # that stay
 _DAILY_PAGES = 64
 _HOT = 0.1  # share of the changes that go to one page
 _CHANGE = struct.Struct("<H110s")  # where on the page, and what is there now
+_COMMIT = np.dtype([("lsn", "<u8"), ("xid", "<u4"), ("committed", "?"), ("time", "<i8")])
 _RECORD_HEADERS = 48  # bytes of WAL besides the change
 
 
@@ -77,6 +78,7 @@ class LightUse:
         self.lsn = INITDB_LSN  #: the end of WAL
         self._previous = INITDB_LSN
         self._xid = _FIRST_XID
+        self._commits: list[tuple[Lsn, int, bool, int]] = []  # since the last hand-over
         self._next_relation = 16384
         self._timeline: Timeline
         self._tip: TipState
@@ -121,7 +123,6 @@ class LightUse:
     async def pass_minute(self) -> None:
         """Run one minute's transactions."""
         rng, tags = self._random, list(self.tables)
-        await self._tip.clog.prefetch(np.arange(self._xid, self._xid + _TRANSACTIONS))
         for _ in range(_TRANSACTIONS):
             for _ in range(rng.choice((1, 1, 2))):
                 hot = rng.random() < _HOT
@@ -146,15 +147,18 @@ class LightUse:
         tip.set_size(tag, blocks, self.lsn)
 
     def _commit(self, dropped: Sequence[RelTag] = ()) -> None:
-        relations = tuple((tag.spc, tag.db, tag.rel) for tag in dropped)
         time_us = int((EPOCH_S - _2000_S + self._clock.now) * 1e6)
         lsn = self._advance(8)
-        carry_out(self._tip, md.Commit(self._xid, 0, time_us, 0, 5, 0, (), relations, 0, 0, self._xid, lsn), lsn)
+        self._commits.append((lsn, self._xid, True, time_us))
+        for tag in dropped:
+            self._tip.drop_relation(tag, lsn)
         self._xid += 1
 
     async def _hand_over(self) -> None:
         tip, timeline = self._tip, self._timeline
-        tip.clog.put_images(tip.rows)
+        commits, self._commits = np.array(self._commits, _COMMIT), []
+        await tip.prefetch_slru(keys.CLOG, commits)
+        tip.change_slru(keys.CLOG, commits)
         timeline.ingest(tip.rows.finish(), self.lsn, self._previous)
         tip.publish()
         tip.forget_sizes()

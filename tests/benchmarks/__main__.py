@@ -19,6 +19,7 @@ _RUN = {
     "sessions": "",
     "pooler": "--clients 1000 --seconds 10",
     "sustained_ingest": "--scale 10 --seconds 5 --times 1",
+    "record_kinds": "",
     "wake": "--times 10 --scale 0.5",
     "branch": "",
     "endpoints": "--scale 10 --seconds 3 --pairs 3",

@@ -36,6 +36,8 @@ class BlockRefs:
     numbers: dict[RelTag, int]  #: their places in ``tags``
     group: IndexArray  #: for each reference, the number of its fork
     rows: "_PageRows"
+    first_lsns: list[int]  #: for each fork, the end of the first record that names it
+    last_lsns: list[int]
 
 
 class _PageRows(NamedTuple):
@@ -53,13 +55,16 @@ def group_refs(batch: WalBatch) -> BlockRefs:
     """Find the distinct relation forks of a batch's references."""
     refs = batch.refs
     if not len(refs):
-        return BlockRefs([], {}, np.empty(0, np.int64), _page_rows(batch))
+        return BlockRefs([], {}, np.empty(0, np.int64), _page_rows(batch), [], [])
     place = refs["spc"].astype(np.uint64) << np.uint64(32) | refs["db"]
     first, group = number_pairs(place, refs["rel"].astype(np.uint64) << np.uint64(2) | (refs["fork"] & np.uint8(3)))
     rows = refs[first]
     columns = (rows[name].tolist() for name in ("spc", "db", "rel", "fork"))
     tags = [RelTag(*fields) for fields in zip(*columns, strict=True)]
-    return BlockRefs(tags, {tag: number for number, tag in enumerate(tags)}, group, _page_rows(batch))
+    numbers = {tag: number for number, tag in enumerate(tags)}
+    page_rows, last_lsns = _page_rows(batch), np.zeros(len(tags), np.uint64)
+    np.maximum.at(last_lsns, group, page_rows.lsn)
+    return BlockRefs(tags, numbers, group, page_rows, rows["end_lsn"].tolist(), last_lsns.tolist())
 
 
 def _page_rows(batch: WalBatch) -> _PageRows:

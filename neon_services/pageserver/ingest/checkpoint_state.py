@@ -10,16 +10,18 @@ before 0.4.0 rounded it up to a multiple of 1024, except after a shutdown checkp
 """
 
 import struct
-from collections.abc import Iterable
 
 import numpy as np
-import numpy.typing as npt
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver import keys
+from neon_services.pageserver.ingest.rows import RowBuilder
+from neon_services.pageserver.layers.values import run_starts
 from neon_services.wal.control_data import CHECKPOINT_SIZE, CheckPoint
 
 FIRST_NORMAL_XID = 3
+XID, MULTIXACT, MULTIXACT_OFFSET = range(3)  #: the counters that ``advance`` moves
 _REDO, _WAL_LEVEL, _NEXT_XID, _NEXT_OID, _NEXT_MULTI, _NEXT_MULTI_OFFSET = 0, 20, 24, 32, 36, 40
 _OLDEST_XID, _OLDEST_XID_DB, _OLDEST_MULTI, _OLDEST_MULTI_DB, _OLDEST_ACTIVE_XID = 44, 48, 52, 56, 80
 _OLDEST_COMMIT_TS_XID, _NEWEST_COMMIT_TS_XID = 72, 76
@@ -114,39 +116,39 @@ class CheckpointState:
             self._set_u32(_NEWEST_COMMIT_TS_XID, following)
         self.dirty = True
 
-    def take_after_each(self, xids: npt.NDArray[np.uint32]) -> npt.NDArray[np.uint32]:
-        """Do ``saw_xid`` and ``take`` for each of these ascending xids.
+    def advance(self, rows: RowBuilder, seen: np.ndarray) -> None:
+        """Advance the counters, and put the value at each LSN at which one of them moves.
 
-        Return a row for each of the last xids, which changed the value.
+        A row of ``seen`` has an ``lsn``, a ``counter`` and a ``value``: an xid in use, or the next multixact or offset.
         """
-        current = self.next_xid
-        ahead = (xids - np.uint32(current & _MASK32)).view(np.int32)
-        following = (ahead[ahead >= 0].astype(np.int64) + (current + 1)).astype("<u8").view("<u4").reshape(-1, 2)
+        if not len(seen):
+            return
+        next_xid, counter = self.next_xid, seen["counter"].astype(np.intp)
+        current = np.array([next_xid & _MASK32, self.next_multi, self.next_multi_offset], np.uint32)
+        steps = np.zeros((len(current), len(seen) + 1), np.int64)
+        ahead = (seen["value"] - current[counter]).view(np.int32).astype(np.int64)
+        steps[counter, np.arange(1, len(seen) + 1)] = ahead + (counter == XID)
+        np.maximum.accumulate(steps, axis=1, out=steps)
+        ends = np.append(run_starts(seen["lsn"]), len(seen))
+        total = steps.sum(axis=0)[ends]
+        moved = ends[1:][total[1:] > total[:-1]]
+        if not len(moved):
+            return
+        steps = steps.take(moved, axis=1)
+        following = (steps[XID] + next_xid).astype("<u8").view("<u4").reshape(-1, 2)
         np.maximum(following[:, 0], FIRST_NORMAL_XID, out=following[:, 0])
-        values = np.tile(np.frombuffer(self._bytes, "<u4"), (len(following), 1))
+        values = np.tile(np.frombuffer(self._bytes, "<u4"), (len(moved), 1))
         values[:, _NEXT_XID // 4 : _NEXT_XID // 4 + 2] = following
+        values[:, _NEXT_MULTI // 4] = steps[MULTIXACT] + self.next_multi
+        values[:, _NEXT_MULTI_OFFSET // 4] = steps[MULTIXACT_OFFSET] + self.next_multi_offset
         if self.oldest_commit_ts_xid:
-            values[:, _NEWEST_COMMIT_TS_XID // 4] = following[:, 0]
-        if len(values):
-            self._bytes, self.dirty = bytearray(values[-1].tobytes()), False
-        return values
-
-    def saw_xids(self, xids: Iterable[int]) -> None:
-        """Advance the next xid past the transactions that a record names.
-
-        A subtransaction without WAL of its own appears nowhere else.
-        """
-        first = self.next_xid & _MASK32
-        self.saw_xid(max(xids, key=lambda xid: (xid - first + 0x8000_0000) & _MASK32, default=0))
+            np.copyto(values[:, _NEWEST_COMMIT_TS_XID // 4], following[:, 0], where=steps[XID] > 0)
+        self._bytes, self.dirty = bytearray(values[-1].tobytes()), False
+        rows.put_versions(keys.CHECKPOINT, seen["lsn"][moved - 1], values)
 
     def saw_next_oid(self, next_oid: int) -> None:
         """Apply an XLOG_NEXTOID record."""
         self._set_u32(_NEXT_OID, next_oid)
-
-    def saw_multixact(self, multi: int, offset: int, members: int) -> None:
-        """Apply an XLOG_MULTIXACT_CREATE_ID record."""
-        self._advance_u32(_NEXT_MULTI, (multi + 1 & _MASK32) or 1)
-        self._advance_u32(_NEXT_MULTI_OFFSET, offset + members & _MASK32)
 
     def saw_multixact_truncate(self, oldest_multi: int, oldest_multi_db: int) -> None:
         """Apply an XLOG_MULTIXACT_TRUNCATE_ID record."""

@@ -6,11 +6,8 @@ that a record is about must be at hand: ``relations_needed`` names them.
 
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver import keys
-from neon_services.pageserver.ingest import xact as ingest_xact
 from neon_services.pageserver.ingest.tip import TipState
 from neon_services.pageserver.keys import RelTag
-from neon_services.pageserver.layers import native_records
-from neon_services.pageserver.layers.values import NATIVE
 from neon_services.pageserver.timeline.relations import forks_of
 from neon_services.pageserver.timeline.slru import segments_before
 from neon_services.protocols import interpreted_metadata as md
@@ -27,30 +24,25 @@ from neon_services.wal.meaning import (
     Checkpoint,
     CommitTsTruncate,
     CommitTsZeroPage,
-    ExclusiveLocks,
     Meaning,
     NextOid,
     SettingsChange,
-    XidAssignment,
 )
 
 _TRUNCATE_HEAP, _TRUNCATE_VM, _TRUNCATE_FSM = 1, 2, 4
 _FSM_SLOTS_PER_PAGE = 4069
 _MASK32 = 0xFFFF_FFFF
-
-
-def shrinks_relations(meaning: Meaning | None) -> bool:
-    """Whether relations lose blocks, so that blocks of earlier and of later records must not be handled together."""
-    return isinstance(meaning, md.SmgrTruncate) or (isinstance(meaning, md.XactEnd) and bool(meaning.relations))
+_Truncation = md.ClogTruncate | CommitTsTruncate | md.MultiXactTruncate
+_EndingBulk = Checkpoint | NextOid | SettingsChange | md.RunningXacts | _Truncation
 
 
 def ends_bulk(meaning: Meaning | None) -> bool:
-    """Whether the commits before it, which are applied in bulk, must be applied first: it changes where they are stored."""
-    return isinstance(meaning, SettingsChange | md.ClogTruncate | CommitTsTruncate)
+    """Whether the record uses or changes the state that the bulk work does, which must therefore catch up first."""
+    return isinstance(meaning, _EndingBulk)
 
 
 def relations_needed(meaning: Meaning | None) -> list[RelTag]:
-    """The forks whose sizes ``carry_out`` looks at."""
+    """Return the forks that a record creates, truncates or drops."""
     match meaning:
         case md.SmgrCreate():
             return [meaning.rel]
@@ -62,8 +54,13 @@ def relations_needed(meaning: Meaning | None) -> list[RelTag]:
 
 
 def carry_out(tip: TipState, meaning: Meaning | None, lsn: Lsn) -> None:
-    """Do what the record that ends at ``lsn`` says. Making and dropping databases is not here: that reads."""
+    """Do what the record that ends at ``lsn`` says.
+
+    The caller applies what record_columns.py parses, drops the relations of a commit or abort, and makes and drops databases.
+    """
     match meaning:
+        case md.CommitPrepared() | md.AbortPrepared():
+            tip.drop_prepared(meaning.xid, lsn)
         case Checkpoint():
             tip.checkpoint.saw_checkpoint(
                 meaning.checkpoint,
@@ -82,12 +79,6 @@ def carry_out(tip: TipState, meaning: Meaning | None, lsn: Lsn) -> None:
         case md.RunningXacts():
             tip.checkpoint.saw_running_xacts(meaning.oldest_xid)
             tip.open_transactions.end_before(tip.rows, meaning.oldest_xid, lsn)
-        case ExclusiveLocks():
-            tip.open_transactions.lock(tip.rows, meaning.locks, lsn)
-        case XidAssignment():
-            tip.open_transactions.assign(tip.rows, meaning.xid, meaning.subxids, lsn)
-        case md.XactEnd():
-            ingest_xact.end_transaction(tip, meaning, lsn)
         case md.Prepare():
             tip.put_prepared(meaning.xid, meaning.data, lsn)
         case md.SmgrCreate():
@@ -107,8 +98,6 @@ def carry_out(tip: TipState, meaning: Meaning | None, lsn: Lsn) -> None:
             _truncate_slru(tip, keys.COMMIT_TS, meaning.page, tip.checkpoint.next_xid, COMMIT_TS_XIDS_PER_PAGE, lsn)
         case md.MultiXactZeroPage():
             tip.zero_slru_page(meaning.kind, meaning.segment * SLRU_PAGES_PER_SEGMENT + meaning.page, lsn)
-        case md.MultiXactCreate():
-            _create_multixact(tip, meaning, lsn)
         case md.MultiXactTruncate():
             _truncate_multixacts(tip, meaning, lsn)
         case md.RelmapUpdate():
@@ -178,35 +167,6 @@ def _change_settings(tip: TipState, change: SettingsChange, lsn: Lsn) -> None:
 def _start_commit_ts(tip: TipState, lsn: Lsn) -> None:
     """Create the commit timestamp page of the next transaction, as a starting server does without a WAL record."""
     tip.ensure_slru_page(keys.COMMIT_TS, (tip.checkpoint.next_xid & _MASK32) // COMMIT_TS_XIDS_PER_PAGE, lsn)
-
-
-def _create_multixact(tip: TipState, create: md.MultiXactCreate, lsn: Lsn) -> None:
-    # where the members end is where those of the next one begin; a standby refuses to read a multixact without that
-    following = (create.multixact + 1 & _MASK32) or 1
-    end = (create.offset + len(create.members) & _MASK32) or 1
-    page, next_page = create.multixact // MULTIXACT_OFFSETS_PER_PAGE, following // MULTIXACT_OFFSETS_PER_PAGE
-    if page == next_page:
-        offsets = {page: native_records.multixact_offsets_set(create.multixact, create.offset, end)}
-    else:
-        offsets = {
-            page: native_records.multixact_offset_create(create.multixact, create.offset),
-            next_page: native_records.multixact_offset_create(following, end),
-        }
-    for page, value in offsets.items():
-        tip.ensure_slru_page(keys.MULTIXACT_OFFSETS, page, lsn)
-        tip.rows.put(keys.slru_page(keys.MULTIXACT_OFFSETS, page), lsn, NATIVE, value)
-    at = 0
-    while at < len(create.members):
-        start = create.offset + at & _MASK32
-        page, within = divmod(start, MULTIXACT_MEMBERS_PER_PAGE)
-        # offsets wrap around in the middle of the last page
-        part = create.members[at : at + min(MULTIXACT_MEMBERS_PER_PAGE - within, _MASK32 + 1 - start)]
-        tip.ensure_slru_page(keys.MULTIXACT_MEMBERS, page, lsn)
-        value = native_records.multixact_members_create(start, part)
-        tip.rows.put(keys.slru_page(keys.MULTIXACT_MEMBERS, page), lsn, NATIVE, value)
-        at += len(part)
-    tip.checkpoint.saw_multixact(create.multixact, create.offset, len(create.members))
-    tip.checkpoint.saw_xids(xid for xid, _ in create.members)
 
 
 def _truncate_multixacts(tip: TipState, truncate: md.MultiXactTruncate, lsn: Lsn) -> None:

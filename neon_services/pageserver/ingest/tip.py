@@ -9,15 +9,17 @@ import logging
 import struct
 from collections.abc import Iterable
 
+import numpy as np
+
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.checkpoint_state import CheckpointState
 from neon_services.pageserver.ingest.clock import Clock, read_clock
-from neon_services.pageserver.ingest.clog import ClogTip, CommitTsTip
 from neon_services.pageserver.ingest.open_transactions import OpenTransactionsTip
 from neon_services.pageserver.ingest.rows import RowBuilder
+from neon_services.pageserver.ingest.slru_tips import ClogTip, CommitTsTip, MembersTip, OffsetsTip
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.timeline.relations import Databases, decode_databases, encode_databases
 from neon_services.pageserver.timeline.slru import encode_segments, list_segments
@@ -64,9 +66,8 @@ class TipState:
         self.checkpoint = CheckpointState(bytes(CHECKPOINT_SIZE))
         self.clock = Clock()
         self.open_transactions = OpenTransactionsTip()
-        self.clog = ClogTip(timeline)
-        self.commit_ts = CommitTsTip(timeline)
-        self._in_memory = {tip.kind: tip for tip in (self.clog, self.commit_ts)}
+        self._slrus = {slru.kind: slru(timeline) for slru in (ClogTip, CommitTsTip, OffsetsTip, MembersTip)}
+        self._zeroings: dict[int, list[tuple[Lsn, bool, int]]] = {kind: [] for kind in _SLRU_KINDS}
         self.databases: Databases = {}
         self.prepared: set[int] = set()
         self._origins: dict[int, Lsn] = {}
@@ -200,11 +201,38 @@ class TipState:
         """The segments that exist."""
         return set(self._segments[kind])
 
+    def _kept_changes(self, kind: int, changes: np.ndarray) -> np.ndarray:
+        if kind != keys.COMMIT_TS:
+            return changes
+        return changes.compress(changes["committed"]) if self.checkpoint.oldest_commit_ts_xid else changes[:0]
+
+    async def prefetch_slru(self, kind: int, changes: np.ndarray) -> None:
+        """Load the pages that these changes are on, so that they can get fresh images."""
+        if len(changes := self._kept_changes(kind, changes)):
+            sizes, pages = self._segments[kind], self._slrus[kind].first_changes(changes)
+            await self._slrus[kind].prefetch(
+                page for page in pages if page % SLRU_PAGES_PER_SEGMENT < sizes.get(page // SLRU_PAGES_PER_SEGMENT, 0)
+            )
+
     def zero_slru_page(self, kind: int, page: int, lsn: Lsn) -> None:
-        """A new page of zeros; the segment grows to hold it."""
-        self.ensure_slru_page(kind, page, lsn, zeros=False)
-        if kind in self._in_memory:
-            self._in_memory[kind].zeroed(page)
+        """Note a new page of zeros. ``change_slru`` puts it, because earlier changes must make their pages first."""
+        self._zeroings[kind].append((lsn, True, page))
+
+    def change_slru(self, kind: int, changes: np.ndarray) -> None:
+        """Apply a table of changes (slru_tips.py), together with the pages of zeros of the same stretch of WAL."""
+        slru, changes = self._slrus[kind], self._kept_changes(kind, changes)
+        needed = [(lsn, False, page) for page, lsn in slru.first_changes(changes).items()] if len(changes) else []
+        for lsn, is_zeroed, page in sorted(needed + self._zeroings[kind]):
+            self.ensure_slru_page(kind, page, lsn, zeros=not is_zeroed)
+            if is_zeroed:
+                self._put_zero_slru_page(kind, page, lsn)
+        self._zeroings[kind].clear()
+        if len(changes):
+            slru.put(self.rows, changes)
+        slru.put_images(self.rows)
+
+    def _put_zero_slru_page(self, kind: int, page: int, lsn: Lsn) -> None:
+        self._slrus[kind].zeroed(page, lsn)
         self.rows.put_zero_page(keys.slru_page(kind, page), lsn)
 
     def ensure_slru_page(self, kind: int, page: int, lsn: Lsn, *, zeros: bool = True) -> None:
@@ -219,18 +247,15 @@ class TipState:
             return
         pages[segment] = block + 1
         self.rows.put_image(keys.slru_segment_size(kind, segment), lsn, _U32.pack(block + 1))
-        if zeros and kind in self._in_memory:
-            self._in_memory[kind].zeroed(page)
         for gap in range(size, block + 1 if zeros else block):
-            self.rows.put_zero_page(keys.slru_block(kind, segment, gap), lsn)
+            self._put_zero_slru_page(kind, page - block + gap, lsn)
 
     def drop_slru_segments(self, kind: int, segments: set[int], lsn: Lsn) -> None:
         """Drop segments of an SLRU."""
         present = segments & set(self._segments[kind])
         if not present:
             return
-        if kind in self._in_memory:
-            self._in_memory[kind].forget(present)
+        self._slrus[kind].forget(present)
         for segment in present:
             del self._segments[kind][segment]
             self.rows.put_tombstone(keys.slru_segment_size(kind, segment), lsn)
@@ -266,10 +291,14 @@ class TipState:
         self._origins[origin_id] = remote_lsn
         self.rows.put_image(keys.replication_origin(origin_id), lsn, remote_lsn.to_bytes(8, "big"))
 
-    def advance_replication_origin(self, origin_id: int, remote_lsn: Lsn, lsn: Lsn) -> None:
-        """Advance a replication origin at the end of a replicated transaction. As in Postgres, the origin never moves back."""
-        if origin_id not in (0, _DO_NOT_REPLICATE) and remote_lsn > self._origins.get(origin_id, 0):
-            self.put_replication_origin(origin_id, remote_lsn, lsn)
+    def advance_replication_origins(self, ends: np.ndarray) -> None:
+        """Advance origins at the ends of replicated transactions. As in Postgres, an origin never moves back."""
+        for origin_id in set(ends["origin"].tolist()) - {0, _DO_NOT_REPLICATE}:
+            own = ends.compress(ends["origin"] == origin_id)
+            reached = np.maximum.accumulate(np.append(np.uint64(self._origins.get(origin_id, 0)), own["remote_lsn"]))
+            if (moves := reached[1:] > reached[:-1]).any():
+                self._origins[origin_id] = Lsn(int(reached[-1]))
+                self.rows.put_versions(keys.replication_origin(origin_id), own["lsn"][moves], reached[1:][moves].astype(">u8"))
 
     def put_checkpoint_if_changed(self, lsn: Lsn) -> None:
         """Write the checkpoint value when a record changed it."""

@@ -1,8 +1,8 @@
 """WAL in, values out: what a batch of decoded records changes, handed to the timeline as columns.
 
 Invariant: after ``ingest`` a read at LSN L sees exactly the effects of the records that end at or before L, on pages, sizes and
-directories alike. Blocks are handled in bulk; only the few records that are about more than pages are looked at one by one. A
-batch is cut at the records that make relations shorter or vanish, so that blocks before and after do not mix.
+directories alike. Blocks, and all other records that a backend writes in microseconds, are handled in bulk. The rest are looked
+at one by one, and each first has the bulk work done that it depends on. So rows are not put in the order of their LSNs.
 
 An error leaves the timeline at the end of an earlier record and this object useless: make a new one.
 """
@@ -18,23 +18,18 @@ import numpy as np
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.ingest.blocks import put_blocks
 from neon_services.pageserver.ingest.database import DatabaseChange, change_database
-from neon_services.pageserver.ingest.records import carry_out, ends_bulk, relations_needed, shrinks_relations
+from neon_services.pageserver.ingest.records import carry_out, ends_bulk, relations_needed
 from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.ingest.sorted_batch import SortedBatch
 from neon_services.pageserver.ingest.tip import TipState
-from neon_services.pageserver.ingest.xact import follow_prepare, put_plain_xact_ends
-from neon_services.pageserver.keys import CHECKPOINT, RelTag, aux_file
+from neon_services.pageserver.keys import RelTag, aux_file
 from neon_services.pageserver.layers.layer import run_to_end
 from neon_services.pageserver.layers.values import ValueBatch
 from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.protocols import interpreted_metadata as md
 from neon_services.protocols.aux_files import BRANCHED, CLEAN_STOP, encode_aux_file
-from neon_services.protocols.interpreted_metadata import LogicalMessagePut, Prepare, SmgrCreate
 from neon_services.wal.meaning import Meaning, meaning_of
 from neon_services.wal.raw_record import Record
-from neon_services.wal.record_kinds import (
-    XACT,
-    times_of_plain_xact_ends,
-)
 from neon_services.wal.records import WalBatch
 
 _SLICE_S = 0.005  # the longest that a batch holds the event loop, but for one record
@@ -58,7 +53,7 @@ class WalIngest:
         Raises CorruptionError for a record that makes no sense; the records before it may or may not be ingested.
         """
         if not isinstance(batch, SortedBatch):
-            batch = await off_the_loop(len(batch.blob), SortedBatch, batch)
+            batch = await off_the_loop(len(batch.blob), SortedBatch, batch, self._timeline.pg_version)
         if not len(batch.batch.records):
             return
         if not self._loaded:
@@ -78,62 +73,61 @@ class _BatchIngest:
     def __init__(self, timeline: Timeline, tip: TipState, ahead: SortedBatch) -> None:
         self._timeline = timeline
         self._tip = tip
-        self._batch, self._blocks, self._rare_records = ahead.batch, ahead.blocks, ahead.rare_records
+        self._sorted, self._batch, self._blocks = ahead, ahead.batch, ahead.blocks
         self._ours = np.array([tip.is_ours(tag.spc) for tag in ahead.blocks.tags], bool)
-        self._plain, self._special = ahead.plain, ahead.special
-        self._dated = ahead.dated  # those that the clock has not seen yet
-        self._new_xids = ahead.new_xids  # those that have no row yet
         self._give_way_at = time.monotonic() + _SLICE_S
-        self._blocks_done = self._plain_done = 0  # records below have their rows
+        self._blocks_done = 0  # records below have the rows of their blocks
+        self._drops: dict[RelTag, Lsn] = {}  # forks that are dropped as soon as their blocks are put
 
     async def run(self) -> None:
-        batch, tip = self._batch, self._tip
-        looked_at: list[tuple[int, Record, Meaning | None]] = []
-        needed: set[RelTag] = set()
-        for row in self._special.tolist():
+        batch, tip, special = self._batch, self._tip, self._sorted.special
+        looked_at: list[tuple[int, Lsn, Meaning | None, list[RelTag]]] = []
+        for row, record in zip(special.tolist(), Record.each(batch, special, tip.pg_major), strict=True):
             await self._give_way()
-            record = Record.of(batch, row, tip.pg_major)
             meaning = meaning_of(record)
-            looked_at.append((row, record, meaning))
-            needed.update(relations_needed(meaning))
+            looked_at.append((row, record.end_lsn, meaning, relations_needed(meaning)))
         tip.forget_sizes()
         await self._give_way()
-        await tip.prefetch([*self._blocks.tags, *needed])
-        xids = self._rare_records["xid"][self._rare_records["rmid"] == XACT]
-        await tip.clog.prefetch(xids[xids != 0])
-        if tip.checkpoint.oldest_commit_ts_xid:
-            await tip.commit_ts.prefetch(xids[xids != 0])
+        await tip.prefetch({*self._blocks.tags, *(tag for *_, tags in looked_at for tag in tags)})
+        for kind, changes in self._sorted.slru_changes.items():
+            await tip.prefetch_slru(kind, changes.rows)
 
         tip.rows = RowBuilder(batch.blob)
         if self._timeline.is_at_branch_point(self._timeline.last_record_lsn):
             tip.rows.put_image(aux_file(BRANCHED), Lsn(int(batch.records["end_lsn"][0])), encode_aux_file(BRANCHED, b""))
-        for row, record, meaning in looked_at:
+        for row, lsn, meaning, tags in looked_at:
             await self._give_way()
-            self._put_next_xids_until(row)
-            tip.checkpoint.saw_xid(record.xid)
             if isinstance(meaning, DatabaseChange):
-                self._hand_over(row)
-                await change_database(tip, self._timeline, meaning, record.end_lsn)
+                self._publish(row, self._rows_until(row))
+                await change_database(tip, self._timeline, meaning, lsn)
             else:
-                if ends_bulk(meaning):
-                    self._hand_over(row)
-                if shrinks_relations(meaning):
-                    self._put_blocks_until(row + 1)  # its own blocks are those before the cut
-                elif isinstance(meaning, SmgrCreate) and self._is_touched_before(meaning.rel, row):
-                    self._put_blocks_until(row)  # its blocks have made it exist already
-                carry_out(tip, meaning, record.end_lsn)
-                if isinstance(meaning, Prepare):
-                    follow_prepare(tip, record)
-            tip.put_checkpoint_if_changed(record.end_lsn)
+                self._catch_up_for(row, lsn, meaning, tags)
+                carry_out(tip, meaning, lsn)
+                tip.put_checkpoint_if_changed(lsn)
         await self._give_way()
-        self._publish(len(batch.records), await off_the_loop(len(batch.blob), self._last_rows))
+        self._publish(len(batch.records), await off_the_loop(len(batch.blob), self._rows_until, len(batch.records)))
         match looked_at[-1:]:
-            case [(row, _, LogicalMessagePut(path=path))] if path == CLEAN_STOP and row == len(batch.records) - 1:
+            case [(row, _, md.LogicalMessagePut(path=path), _)] if path == CLEAN_STOP and row == len(batch.records) - 1:
                 self._timeline.compute_has_stopped()
 
-    def _last_rows(self) -> ValueBatch | None:
-        self._put_next_xids_until(len(self._batch.records))
-        return self._rows_until(len(self._batch.records))
+    def _catch_up_for(self, row: int, lsn: Lsn, meaning: Meaning | None, tags: list[RelTag]) -> None:
+        """Apply as much of the bulk work as one record depends on. Each such step costs as much as hundreds of records."""
+        blocks = self._blocks
+        numbers = [blocks.numbers[tag] for tag in tags if tag in blocks.numbers]
+        match meaning:
+            case md.XactEnd():
+                self._drops.update((tag, lsn) for tag in tags if tag not in self._drops)
+                if any(blocks.last_lsns[number] > lsn for number in numbers):  # a new relation has the same file number
+                    self._put_blocks_until(row + 1)
+            case md.SmgrCreate():
+                if meaning.rel in self._drops or any(blocks.first_lsns[number] < lsn for number in numbers):
+                    self._put_blocks_until(row)  # its blocks may have made it exist already
+            case md.SmgrTruncate():
+                self._put_blocks_until(row + 1)  # its own blocks are those before the cut
+            case md.ReploriginSet() | md.ReploriginDrop():
+                self._tip.advance_replication_origins(self._sorted.origins.take(lsn))
+            case _ if ends_bulk(meaning):
+                self._put_tables_until(lsn)
 
     async def _give_way(self) -> None:
         """Let other tasks run now and then: a batch may have thousands of records that are looked at one by one."""
@@ -141,50 +135,38 @@ class _BatchIngest:
             await asyncio.sleep(0)
             self._give_way_at = time.monotonic() + _SLICE_S
 
-    def _put_next_xids_until(self, row: int) -> None:
-        """Put the checkpoint value for each transaction that begins below ``row``, in bulk."""
-        if not len(self._new_xids) or self._new_xids[0] >= row:
-            return
-        count, records = int(self._new_xids.searchsorted(row)), self._batch.records
-        rows, self._new_xids = self._new_xids[:count], self._new_xids[count:]
-        values = self._tip.checkpoint.take_after_each(records["xid"][rows])
-        if len(values):
-            self._tip.rows.put_versions(CHECKPOINT, records["end_lsn"][rows[-len(values) :]].astype(np.uint64), values)
-
     def _refs_until(self, row: int) -> tuple[int, int]:
         """The range of block references from ``blocks_done`` to ``row``."""
         records, refs = self._batch.records, len(self._batch.refs)
         first = int(records["first_ref"][self._blocks_done]) if self._blocks_done < len(records) else refs
         return first, int(records["first_ref"][row]) if row < len(records) else refs
 
-    def _is_touched_before(self, tag: RelTag, row: int) -> bool:
-        """Whether a record below ``row``, whose blocks have not been put, is about this relation."""
-        number = self._blocks.numbers.get(tag)
-        if number is None:
-            return False
-        first, last = self._refs_until(row)
-        return bool((self._blocks.group[first:last] == number).any())
-
     def _put_blocks_until(self, row: int) -> None:
-        """Put the rows of the block references of the records below ``row``."""
+        """Put the rows of the block references of the records below ``row``, and then the drops that waited for them."""
         put_blocks(self._tip, self._batch, self._blocks, self._ours, *self._refs_until(row))
         self._blocks_done = row
+        for tag, lsn in self._drops.items():
+            self._tip.drop_relation(tag, lsn)
+        self._drops.clear()
 
-    def _hand_over(self, row: int) -> None:
-        """Give the timeline everything about the records below ``row``."""
-        self._publish(row, self._rows_until(row))
+    def _put_tables_until(self, lsn: Lsn) -> None:
+        """Put the rows of all tables of the sorted batch, up to and including an LSN."""
+        tip, pending = self._tip, self._sorted
+        tip.checkpoint.advance(tip.rows, pending.counters.take(lsn))
+        for kind, changes in pending.slru_changes.items():
+            tip.change_slru(kind, changes.take(lsn))
+        tip.open_transactions.update(tip.rows, pending.standby_entries.take(lsn), pending.ended.take(lsn))
+        tip.advance_replication_origins(pending.origins.take(lsn))
+        times = pending.times.take(lsn)
+        tip.clock.advance(tip.rows, times["time"], times["lsn"].astype(np.int64))
 
     def _rows_until(self, row: int) -> ValueBatch | None:
+        """Return everything about the records below ``row`` that the timeline does not have yet."""
+        if not row:
+            return None
         self._put_blocks_until(row)
-        last = int(np.searchsorted(self._plain, row))
-        put_plain_xact_ends(self._tip, self._batch, self._plain[self._plain_done : last])
-        self._plain_done = last
-        dated, self._dated = np.split(self._dated, [np.searchsorted(self._dated, row)])
-        end_lsns = self._batch.records["end_lsn"][dated].astype(np.int64)
-        self._tip.clock.advance(self._tip.rows, times_of_plain_xact_ends(self._batch, dated), end_lsns)
-        self._tip.clog.put_images(self._tip.rows)
-        self._tip.commit_ts.put_images(self._tip.rows)
-        return self._tip.rows.finish() if row else None
+        self._put_tables_until(Lsn(int(self._batch.records["end_lsn"][row - 1])))
+        return self._tip.rows.finish()
 
     def _publish(self, row: int, rows: ValueBatch | None) -> None:
         if rows is not None:

@@ -6,10 +6,13 @@ microseconds since 2000-01-01), which dates history that has no clock (timestamp
 """
 
 import struct
-from collections.abc import Sequence
+
+import numpy as np
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver.layers.gather import gather
+from neon_services.pageserver.layers.values import IndexArray, U32Array
 from neon_services.protocols.page_keys import PAGE_SIZE
 from neon_services.protocols.slru_pages import (
     CLOG_XIDS_PER_PAGE,
@@ -26,37 +29,62 @@ from neon_services.protocols.slru_pages import (
 CLOG_SET_COMMITTED, CLOG_SET_ABORTED, MULTIXACT_OFFSET_CREATE, MULTIXACT_MEMBERS_CREATE = 2, 3, 4, 5
 COMMIT_TS_SET, MULTIXACT_OFFSETS_SET = 7, 8  # ours; 6 is Neon's for small files
 ZERO_PAGE = bytes(PAGE_SIZE)
+#: Records one after another, and their lengths. Each encoder makes one record of each run of rows, which begin at ``starts``.
+Encoded = tuple[bytes, U32Array]
 
 
-def clog_set_committed(xids: Sequence[int], timestamp_us: int) -> bytes:
-    """Mark transactions of one clog page as committed."""
-    return struct.pack(f">IQ{len(xids)}Iq", CLOG_SET_COMMITTED, len(xids), *xids, timestamp_us)
+def clog_set(starts: IndexArray, xids: np.ndarray, committed: np.ndarray, times_us: np.ndarray) -> Encoded:
+    """Mark transactions of one clog page as committed, with the time, or as aborted."""
+    tags = np.where(committed[starts], CLOG_SET_COMMITTED, CLOG_SET_ABORTED)
+    heads = _packed((">u4", tags), (">u8", _counts(starts, xids)))
+    return _joined(starts, heads, xids.astype(">u4"), times_us[starts].astype(">i8"), committed[starts])
 
 
-def clog_set_aborted(xids: Sequence[int]) -> bytes:
-    """Mark transactions of one clog page as aborted."""
-    return struct.pack(f">IQ{len(xids)}I", CLOG_SET_ABORTED, len(xids), *xids)
-
-
-def commit_ts_set(xids: Sequence[int], timestamp_us: int, origin: int) -> bytes:
+def commit_ts_set(starts: IndexArray, xids: np.ndarray, times_us: np.ndarray, origins: np.ndarray) -> Encoded:
     """Set when, and from which replication origin, transactions of one page committed."""
-    return struct.pack(f">IqHQ{len(xids)}I", COMMIT_TS_SET, timestamp_us, origin, len(xids), *xids)
+    tags = np.full(len(starts), COMMIT_TS_SET)
+    heads = _packed((">u4", tags), (">i8", times_us[starts]), (">u2", origins[starts]), (">u8", _counts(starts, xids)))
+    return _joined(starts, heads, xids.astype(">u4"))
 
 
-def multixact_offset_create(multixact: int, offset: int) -> bytes:
-    """Set where a multixact's members begin."""
-    return struct.pack(">III", MULTIXACT_OFFSET_CREATE, multixact, offset)
+def multixact_offsets_set(starts: IndexArray, multixacts: np.ndarray, offsets: np.ndarray) -> Encoded:
+    """Set where a multixact's members begin. A run of two also sets that for the next one, which is on the same page."""
+    tags = np.where(_counts(starts, offsets) == 1, MULTIXACT_OFFSET_CREATE, MULTIXACT_OFFSETS_SET)
+    return _joined(starts, _packed((">u4", tags), (">u4", multixacts[starts])), offsets.astype(">u4"))
 
 
-def multixact_offsets_set(multixact: int, offset: int, end: int) -> bytes:
-    """Set where a multixact's members begin, and those of the next one, which is on the same page."""
-    return struct.pack(">IIII", MULTIXACT_OFFSETS_SET, multixact, offset, end)
+def multixact_members_create(starts: IndexArray, offsets: np.ndarray, xids: np.ndarray, statuses: np.ndarray) -> Encoded:
+    """Set consecutive members of one page."""
+    tags = np.full(len(starts), MULTIXACT_MEMBERS_CREATE)
+    heads = _packed((">u4", tags), (">u4", offsets[starts]), (">u8", _counts(starts, xids)))
+    return _joined(starts, heads, _packed((">u4", xids), (">u4", statuses)))
 
 
-def multixact_members_create(offset: int, members: Sequence[tuple[int, int]]) -> bytes:
-    """Set the (xid, status) members from an offset on; all on one page."""
-    flat = [value for member in members for value in member]
-    return struct.pack(f">IIQ{len(flat)}I", MULTIXACT_MEMBERS_CREATE, offset, len(members), *flat)
+def _counts(starts: IndexArray, items: np.ndarray) -> IndexArray:
+    return np.append(starts[1:], len(items)) - starts
+
+
+def _packed(*fields: tuple[str, np.ndarray]) -> np.ndarray:
+    packed = np.empty(len(fields[0][1]), [(str(number), dtype) for number, (dtype, _) in enumerate(fields)])
+    for number, (_, column) in enumerate(fields):
+        packed[str(number)] = column
+    return packed
+
+
+def _joined(
+    starts: IndexArray, heads: np.ndarray, items: np.ndarray, tails: np.ndarray | None = None, has_tail: np.ndarray | int = 0
+) -> Encoded:
+    """Make each record of its head, its run of items and, if it has one, its tail."""
+    each = np.arange(len(starts))
+    parts: list[tuple[np.ndarray, IndexArray, np.ndarray | int]] = [(heads, each, 1), (items, starts, _counts(starts, items))]
+    if tails is not None:
+        parts.append((tails, each, has_tail))
+    offsets, lengths = np.empty((len(starts), len(parts)), np.uint64), np.empty((len(starts), len(parts)), np.uint32)
+    for number, (values, first, count) in enumerate(parts):
+        offsets[:, number], lengths[:, number] = first * values.itemsize, count * values.itemsize
+    buffers = [values.view(np.uint8) for values, _, _ in parts]
+    data = gather(buffers, np.tile(np.arange(len(parts)), len(starts)), offsets.ravel(), lengths.ravel())
+    return data.tobytes(), lengths @ np.ones(len(parts), np.uint32)
 
 
 def apply(page: bytes | None, record: bytes, lsn: Lsn, key: int) -> bytes:

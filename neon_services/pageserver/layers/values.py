@@ -176,6 +176,15 @@ def expand_ranges(first: IndexArray, last: IndexArray) -> tuple[IndexArray, Inde
     return owner, starts + np.arange(len(owner))
 
 
+def run_starts(*columns: np.ndarray) -> IndexArray:
+    """Return the first row of each run of rows that are equal in all columns."""
+    starts = np.zeros(len(columns[0]), bool)
+    starts[:1] = True
+    for column in columns:
+        starts[1:] |= column[1:] != column[:-1]
+    return np.flatnonzero(starts)
+
+
 def unique_keys(key_hi: U64Array, key_lo: U64Array) -> tuple[U64Array, U64Array]:
     """The distinct keys, sorted."""
     hi, lo = without_repeats(key_hi, key_lo)  # in a layer file, the hundreds of rows of one key are neighbours

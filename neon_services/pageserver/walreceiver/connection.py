@@ -249,7 +249,8 @@ class WalConnection:
         _RECEIVED_BYTES.inc(size)
         pieces = self._buffer.take(size)
         end_lsn = Lsn(self._received_lsn - len(self._buffer))
-        decoded = await off_the_loop(size, lambda: SortedBatch(decoder.feed(*pieces)), threads=_DECODERS)
+        major = self._timeline.pg_version
+        decoded = await off_the_loop(size, lambda: SortedBatch(decoder.feed(*pieces), major), threads=_DECODERS)
         return decoded, end_lsn
 
     def _is_awaited(self) -> bool:

@@ -7,11 +7,12 @@ import pytest
 
 from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
-from neon_services.pageserver.layers.native_records import ZERO_PAGE, apply, multixact_members_create
+from neon_services.pageserver.layers.native_records import ZERO_PAGE, apply
 from neon_services.pageserver.page_service.slru_repair import LAST_MEMBERS_PAGE, UsedXids, with_wrapped_members
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.relations import Relations
 from neon_services.wal.control_data import CheckPoint
+from tests.support.functional_records import multixact_members_create
 from tests.unit.pageserver.ingest.wal_builder import (
     ABORT,
     ABORT_PREPARED,

@@ -9,7 +9,7 @@ import pytest
 from neon_services.ground.errors import CorruptionError
 from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.checkpoint_state import CheckpointState
-from neon_services.pageserver.ingest.clog import ClogTip, CommitTsTip
+from neon_services.pageserver.ingest.slru_tips import ClogTip, CommitTsTip
 from neon_services.pageserver.ingest.tip import decode_prepared
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.keys import RelTag
