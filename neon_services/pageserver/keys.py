@@ -27,7 +27,7 @@ from neon_services.protocols.page_keys import (
     make_key,
     relation_block,
 )
-from neon_services.protocols.slru_pages import SLRU_PAGES_PER_SEGMENT
+from neon_services.protocols.slru_pages import SLRU_DIRECTORIES, SLRU_PAGES_PER_SEGMENT
 
 __all__ = [
     "FORK_SUFFIXES",
@@ -35,6 +35,7 @@ __all__ = [
     "INIT_FORK",
     "MAIN_FORK",
     "PAGE_SIZE",
+    "SLRU_DIRECTORIES",
     "VM_FORK",
     "Halves",
     "RelTag",
@@ -45,7 +46,6 @@ __all__ = [
 ]
 
 CLOG, MULTIXACT_MEMBERS, MULTIXACT_OFFSETS, COMMIT_TS = range(4)  # the last one is ours: Neon does not keep it
-SLRU_DIRECTORIES = ("pg_xact", "pg_multixact/members", "pg_multixact/offsets", "pg_commit_ts")
 DEFAULT_TABLESPACE, GLOBAL_TABLESPACE = 1663, 1664
 SIZE_BLOCK = 0xFFFF_FFFF  # field 6 of the keys that hold the size of a relation or of an SLRU segment
 RELATION_EXISTS = b"r"

@@ -2,6 +2,8 @@
 
 from neon_services.protocols.page_keys import PAGE_SIZE
 
+#: By the number of each kind in keys and in the page protocol.
+SLRU_DIRECTORIES = ("pg_xact", "pg_multixact/members", "pg_multixact/offsets", "pg_commit_ts")
 SLRU_PAGES_PER_SEGMENT = 32
 CLOG_XIDS_PER_PAGE = PAGE_SIZE * 4  #: two bits each
 XID_COMMITTED, XID_ABORTED = 1, 2  #: the values of a transaction's status bits
@@ -11,6 +13,9 @@ MULTIXACT_OFFSETS_PER_PAGE = PAGE_SIZE // 4
 MULTIXACT_MEMBERS_PER_GROUP, MULTIXACT_GROUP_SIZE = 4, 20  #: a group is a status byte and then an xid for each member
 MULTIXACT_MEMBERS_PER_PAGE = PAGE_SIZE // MULTIXACT_GROUP_SIZE * MULTIXACT_MEMBERS_PER_GROUP
 
-#: A compute that sends this startup parameter fetches old segments of pg_xact when it needs them. Its basebackup then has, in
-#: their place, a member of this name with their numbers (u32, little-endian). An older pageserver ignores the parameter.
+#: A compute that sends this startup parameter fetches old segments when it needs them: those of pg_xact, or with the value
+#: ``ALL_SLRUS`` those of every SLRU. Its basebackup then has, in their place, a member of this name with a little-endian u32
+#: for each: the kind times ``LAZY_KIND_FACTOR`` plus the segment. An older pageserver ignores the value, or the parameter.
 LAZY_XACT = "neon.lazy_xact"
+ALL_SLRUS = "all"
+LAZY_KIND_FACTOR = 1 << 24

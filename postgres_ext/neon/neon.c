@@ -146,7 +146,7 @@ _PG_init(void)
 	shmem_startup_hook = neon_shmem_startup;
 	neon_install_utility_hook();
 	neon_show_unmade_files();
-	neon_fetch_xact_on_demand();
+	neon_fetch_segments_on_demand();
 	neon_guard_replication();
 	neon_guard_commits();
 	neon_keep_slots();

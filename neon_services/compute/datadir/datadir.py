@@ -33,7 +33,7 @@ from neon_services.protocols.follow import PLAIN_ROLE, SUPERUSER_FILE
 from neon_services.protocols.open_transactions import OPEN_TRANSACTIONS, OpenTransactions
 from neon_services.protocols.packed_statistics import unpack
 from neon_services.protocols.replication_slots import Slot, slots_of, snapshots_of
-from neon_services.protocols.slru_pages import LAZY_XACT
+from neon_services.protocols.slru_pages import LAZY_KIND_FACTOR, LAZY_XACT, SLRU_DIRECTORIES
 from neon_services.wal.control_data import ControlFile
 from neon_services.wal.first_checkpoint import FirstCheckpoint, make_first_checkpoint, parse_previous_lsn
 from neon_services.wal.standby_start import make_standby_start
@@ -51,6 +51,7 @@ DEFAULT_TABLESPACE, GLOBAL_TABLESPACE = 1663, 1664
 INIT_FORK = 3
 SEGMENT_BLOCKS = 131072
 
+_LINKS_MAX = 10_000  # to one file; ext4 allows 65,000
 _DIRECTORIES = (
     *("base", "global", "pg_commit_ts", "pg_dynshmem", "pg_logical", "pg_logical/mappings", "pg_logical/snapshots"),
     *("pg_multixact", "pg_multixact/members", "pg_multixact/offsets", "pg_notify", "pg_replslot", "pg_serial"),
@@ -142,7 +143,7 @@ def build_data_directory(
         _write(path / _placed(name), unpack(name, content))
     _place_large_files(path)
     _pad_slrus(path, start)
-    _place_lazy_segments(path / "pg_xact", members.lazy_xact)
+    _place_lazy_segments(path, members.lazy_xact)
     _write(path / CONTROL_FILE, [start.control.to_bytes()])
     for name, writes in start.segments.items():
         _write_sparse(path / WAL_DIRECTORY / name, start.control.xlog_seg_size, writes)
@@ -360,18 +361,23 @@ def _pad_slrus(path: Path, start: FirstCheckpoint) -> None:
             os.close(descriptor)
 
 
-def _place_lazy_segments(directory: Path, numbers: bytes) -> None:
-    """Create the placeholders that the library replaces (cache/reading/xact_status.c).
+def _place_lazy_segments(path: Path, numbers: bytes) -> None:
+    """Create the placeholders that the library replaces (cache/reading/old_segments.c).
 
     Links are faster to make than files.
     """
     if len(numbers) % 4:
         raise ProtocolViolation(f"{LAZY_XACT} in the basebackup has {len(numbers)} bytes, not a multiple of 4")
-    names = [f"{directory}/{number:04X}" for number in np.frombuffer(numbers, "<u4").tolist()]
-    if names:
-        os.close(os.open(names[0], os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0))
-    for name in names[1:]:
-        os.link(names[0], name)
+    original = ""
+    for place, number in enumerate(np.frombuffer(numbers, "<u4").tolist()):
+        kind, segment = divmod(number, LAZY_KIND_FACTOR)
+        if kind >= len(SLRU_DIRECTORIES):
+            raise ProtocolViolation(f"{LAZY_XACT} in the basebackup names the unknown SLRU {kind}")
+        name = f"{path}/{SLRU_DIRECTORIES[kind]}/{segment:04X}"
+        if place % _LINKS_MAX:
+            os.link(original, name)
+        else:
+            os.close(os.open(original := name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0))
 
 
 def _install_pages(path: Path, sizes: np.ndarray, pages: np.ndarray) -> None:

@@ -16,7 +16,7 @@ from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.protocols import pgclient
 from neon_services.protocols.packed_statistics import PACKED_STATISTICS
-from neon_services.protocols.slru_pages import LAZY_XACT
+from neon_services.protocols.slru_pages import ALL_SLRUS, LAZY_XACT
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ PAUSE_FACTOR = 1.5
 async def connect(address: PageserverAddress, ttid: TenantTimelineId, token: str | None) -> pgclient.PgClient:
     """Connect to the pageserver's page service. Raises OSError, NeonError."""
     options = f"-c neon.compute_mode=primary -c tenant_id={ttid.tenant_id} -c timeline_id={ttid.timeline_id}"
-    parameters = {"application_name": "compute_ctl", "options": options, LAZY_XACT: "on", PACKED_STATISTICS: "on"}
+    parameters = {"application_name": "compute_ctl", "options": options, LAZY_XACT: ALL_SLRUS, PACKED_STATISTICS: "on"}
     return await pgclient.connect(address.host, address.port, parameters=parameters, password=token, timeout=CONNECT_TIMEOUT_S)
 
 

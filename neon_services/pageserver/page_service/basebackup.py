@@ -18,7 +18,7 @@ import re
 import struct
 import tarfile
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Container, Iterator
 from dataclasses import dataclass, replace
 
 import crc32c
@@ -46,6 +46,7 @@ from neon_services.pageserver.ingest.tip import decode_prepared, replication_ori
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.layers.values import expand_ranges
 from neon_services.pageserver.page_service.gzip_stream import ZEROS, compressed
+from neon_services.pageserver.page_service.lazy_slrus import lazy_segments
 from neon_services.pageserver.page_service.slru_repair import LAST_MEMBERS_PAGE, UsedXids, with_wrapped_members
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.inherited_settings import are_inherited
@@ -67,7 +68,7 @@ from neon_services.protocols.clean_stop import CleanStop
 from neon_services.protocols.follow import FOLLOWED, SUPERUSER_FILE
 from neon_services.protocols.open_transactions import OPEN_TRANSACTIONS
 from neon_services.protocols.packed_statistics import unpack
-from neon_services.protocols.slru_pages import CLOG_XIDS_PER_PAGE, LAZY_XACT, SLRU_PAGES_PER_SEGMENT
+from neon_services.protocols.slru_pages import LAZY_KIND_FACTOR, LAZY_XACT, SLRU_PAGES_PER_SEGMENT
 from neon_services.wal.control_data import CheckPoint, ControlFile, DBState
 from neon_services.wal.first_checkpoint import make_first_checkpoint
 from neon_services.wal.framing import build_page_header
@@ -109,7 +110,7 @@ class BasebackupOptions:
     skeleton: bool = False
     full: bool = False
     previous_lsn: Lsn | None = None  #: fullbackup: what the caller says that the record before was
-    lazy_xact: bool = False  #: see slru_pages.LAZY_XACT
+    lazy_slrus: Container[int] = ()  #: the kinds whose old segments are left out; see slru_pages.LAZY_XACT
     catalog_pages: bool = True  #: whether a skeleton includes them; a compute that adopts its earlier files has them already
     catalogs_only: bool = False  #: limits a full basebackup to the catalogs; see protocols/major_upgrade.py
     packed_statistics: bool = False  #: the client unpacks them (protocols/packed_statistics.py)
@@ -217,12 +218,14 @@ class _Basebackup:
         return info.tobuf(tarfile.GNU_FORMAT)
 
     async def _slrus(self) -> AsyncIterator[bytes]:
+        left_out: list[int] = []
+        prepared, replica = await self._prepared_xids(), self._options.replica
         for kind, name in enumerate(keys.SLRU_DIRECTORIES):
-            segments = dict(await slru.list_segments(self._timeline, kind, self._lsn))
-            if kind == keys.CLOG and (lazy := await self._lazy_xact(segments)):
-                yield self._file(LAZY_XACT, np.array(lazy, "<u4").tobytes())
-                segments = {segment: segments[segment] for segment in sorted(segments.keys() - lazy)}
-            async for segment, content in self._segments(kind, list(segments.items())):
+            segments, lazy = dict(await slru.list_segments(self._timeline, kind, self._lsn)), set[int]()
+            if kind in self._options.lazy_slrus:
+                lazy = await lazy_segments(self._timeline, self._lsn, kind, segments, prepared, replica=replica)
+                left_out += [kind * LAZY_KIND_FACTOR + segment for segment in sorted(lazy)]
+            async for segment, content in self._segments(kind, [item for item in segments.items() if item[0] not in lazy]):
                 if kind == keys.CLOG:
                     self._used_xids.note(segment, content)
                 elif kind == keys.COMMIT_TS:  # a start skips transaction ids, maybe whole pages, and they may be asked for
@@ -234,19 +237,8 @@ class _Basebackup:
                         content = with_wrapped_members(content, last_page)
                 yield self._member(f"{name}/{segment:04X}", tarfile.REGTYPE, 0o600, len(content))
                 yield content  # whole pages need no padding
-
-    async def _lazy_xact(self, segments: dict[int, int]) -> list[int]:
-        """The segments of pg_xact that are left out: full ones in which no status can change any more."""
-        if not self._options.lazy_xact or len(segments) < 2:
-            return []
-        checkpoint = CheckPoint.parse(await self._timeline.get(*keys.CHECKPOINT, self._lsn))
-        lazy = {segment for segment, pages in segments.items() if pages == SLRU_PAGES_PER_SEGMENT}
-        unfinished = [checkpoint.next_full_xid, *await self._prepared_xids()]
-        if self._options.replica:  # it replays the ends of transactions that are open now
-            unfinished.append(checkpoint.oldest_active_xid or checkpoint.oldest_xid)
-        for page in {(xid & 0xFFFF_FFFF) // CLOG_XIDS_PER_PAGE for xid in unfinished}:
-            lazy = slru.segments_before(lazy, page, CLOG_XIDS_PER_PAGE)
-        return sorted(lazy)
+        if left_out:
+            yield self._file(LAZY_XACT, np.array(left_out, "<u4").tobytes())
 
     async def _prepared_xids(self) -> list[int]:
         directory = await self._timeline.get(*keys.TWOPHASE_DIRECTORY, self._lsn)

@@ -11,7 +11,7 @@ and become the next batch, so batches are as large as the client's pipelining an
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from functools import partial
 
 from prometheus_client import Histogram
@@ -22,6 +22,7 @@ from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.ground.turns import Turns
+from neon_services.pageserver.keys import CLOG
 from neon_services.pageserver.page_service.basebackup import BasebackupOptions, basebackup
 from neon_services.pageserver.page_service.metrics import BATCH_SIZE, QUERY_TYPES, REQUEST_SECONDS, SECONDS_BOUNDS, count_thread
 from neon_services.pageserver.page_service.requests import PageRequests
@@ -33,7 +34,7 @@ from neon_services.protocols import pagestream, pg_access
 from neon_services.protocols.packed_statistics import PACKED_STATISTICS
 from neon_services.protocols.pgserver import EndConnection, PgServer, ServerConnection
 from neon_services.protocols.pgwire import COPY_DONE, TEXT_OID, ServerError, StartupMessage, copy_data
-from neon_services.protocols.slru_pages import LAZY_XACT
+from neon_services.protocols.slru_pages import ALL_SLRUS, LAZY_XACT, SLRU_DIRECTORIES
 
 log = logging.getLogger(__name__)
 
@@ -95,11 +96,13 @@ class _Session:
         self._connection = connection
         self._claims: Claims | None = None
         self._tenant_id: TenantId | None = None
-        self._lazy_xact = self._packed_statistics = False
+        self._lazy_slrus: Container[int] = ()
+        self._packed_statistics = False
 
     async def startup(self, message: StartupMessage) -> None:
         self._claims = await self._service.access.admit(self._connection)
-        self._lazy_xact = LAZY_XACT in message.parameters
+        if LAZY_XACT in message.parameters:
+            self._lazy_slrus = range(len(SLRU_DIRECTORIES)) if message.parameters[LAZY_XACT] == ALL_SLRUS else (CLOG,)
         self._packed_statistics = PACKED_STATISTICS in message.parameters
 
     def connection_lost(self) -> None:
@@ -153,7 +156,7 @@ class _Session:
             gzip="--gzip" in flags,
             replica="--replica" in flags,
             skeleton="--skeleton" in flags,
-            lazy_xact=self._lazy_xact,
+            lazy_slrus=self._lazy_slrus,
             packed_statistics=self._packed_statistics,
             catalog_pages="--no-pages" not in flags,
         )

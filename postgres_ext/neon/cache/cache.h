@@ -170,13 +170,13 @@ extern void neon_install_requested(void);
 extern void neon_prefetch_block(NeonMapEntry *entry, BlockNumber block);
 extern void neon_abandon_prefetches(void);
 
-/* ---- xact_status.c: old segments of pg_xact */
-extern void neon_fetch_xact_on_demand(void);
+/* ---- old_segments.c: old segments of pg_xact, pg_multixact and pg_commit_ts */
+extern void neon_fetch_segments_on_demand(void);
 extern bool neon_fetch_all_xact(void);
 
 /* ---- pagestream.c: one connection to the pageserver.  Others than ring.c call neon_abandon_prefetches() before a request. */
-#define NEON_XACT_BYTES		(32 * BLCKSZ)	/* a full segment of pg_xact */
-#define NEON_XACT_REQUEST	PG_UINT64_MAX	/* the number of every request for one */
+#define NEON_SEGMENT_BYTES	(32 * BLCKSZ)	/* a full segment of an SLRU */
+#define NEON_SEGMENT_REQUEST PG_UINT64_MAX	/* the number of every request for one */
 /* The protocol has no error codes.  An error begins so when the page's history is wrong: see page_service/requests.py. */
 #define NEON_UNREADABLE_PAGE "Read error: broken history: "
 
@@ -190,7 +190,7 @@ typedef struct NeonPageResponse
 				rel,
 				fork,
 				block;			/* what the pageserver says it answers (pages only) */
-	bool		is_xact;		/* "page" is a segment of pg_xact, and "block" its number */
+	bool		is_segment;		/* "page" is a segment of the SLRU "fork", and "block" its number */
 } NeonPageResponse;
 
 typedef enum NeonReceived
@@ -207,7 +207,7 @@ extern void neon_pagestream_disconnect(void);
 extern bool neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumber block);
 extern bool neon_pagestream_fetch_at(const NeonRelFile *file, BlockNumber block, XLogRecPtr lsn, XLogRecPtr changed_lsn,
 									 int timeout_ms, NeonPageResponse *response);
-extern bool neon_pagestream_request_xact(uint32 segment);
+extern bool neon_pagestream_request_segment(uint8 kind, uint32 segment);
 extern bool neon_pagestream_lease(XLogRecPtr lsn);
 extern bool neon_pagestream_flush(void);
 extern NeonReceived neon_pagestream_receive(NeonPageResponse *response);

@@ -1,4 +1,4 @@
-"""Old segments of pg_xact are fetched on first use, and give the answers that stock Postgres gives on the same files."""
+"""Old segments of SLRUs are fetched on first use, and give the answers that stock Postgres gives on the same files."""
 
 import os
 import signal
@@ -64,8 +64,8 @@ def compute(imported, request) -> Iterator[Compute]:
     made.kill_everything()
 
 
-def absent(compute: Compute) -> set[int]:
-    return {int(path.name, 16) for path in (compute.pgdata / "pg_xact").iterdir() if not path.stat().st_size}
+def absent(compute: Compute, slru: str = "pg_xact") -> set[int]:
+    return {int(path.name, 16) for path in (compute.pgdata / slru).iterdir() if not path.stat().st_size}
 
 
 def restart(compute: Compute) -> None:
@@ -118,13 +118,50 @@ def test_the_segment_of_a_prepared_transaction_is_never_left_out(imported, compu
     assert compute.query(READ) == [*imported[2], (9, 1, 9)]
 
 
-def test_vacuum_truncates_segments_that_were_never_fetched(compute):
-    compute.query("drop table t")
+def freeze(compute: Compute) -> None:
     compute.query("alter database template0 allow_connections true")
     for (database,) in compute.query("select datname from pg_database"):
         with compute.connect(dbname=database) as session:
             session.execute("vacuum freeze")
     compute.query("create table later ()")  # its commit waits until a quorum has the truncation
+
+
+def test_vacuum_truncates_segments_that_were_never_fetched(compute):
+    compute.query("drop table t")
+    freeze(compute)
     for _ in range(2):
         assert compute.query("select pg_ls_dir('pg_xact')") == [(f"{SEGMENTS:04X}",)]
         restart(compute)
+
+
+OTHER_SLRUS = ("pg_multixact/offsets", "pg_multixact/members", "pg_commit_ts")
+SHARE = "do $$ begin for i in 1..135000 loop perform from shops for key share; commit; end loop; end $$"
+READ_OTHERS = """select m, array(select x::text from pg_get_multixact_members(m::text::xid) x),
+    pg_xact_commit_timestamp((m + 1000)::text::xid) from generate_series(1, 134000, 97) m"""
+
+
+def test_old_multixacts_and_commit_timestamps_are_those_that_the_server_wrote(imported):
+    cluster, _, _ = imported
+    compute = cluster.make_compute("others", track_commit_timestamp="on", autovacuum="off", max_prepared_transactions="2")
+    compute.start()
+    compute.query("create table shops as select 1 as id")
+    with compute.connect() as holder, compute.connect() as session:
+        holder.execute("begin; select from shops for key share")
+        session.execute("set synchronous_commit = off")
+        session.execute(SHARE)
+        holder.execute("prepare transaction 'oldest'")
+    written = compute.query(READ_OTHERS)
+    assert all(len(members) == 2 and time for _, members, time in written)
+    restart(compute)
+    assert [absent(compute, slru) for slru in OTHER_SLRUS] == [{1}, set(range(5)), set()]
+    compute.query("commit prepared 'oldest'")  # this writes a commit timestamp into the first segment
+    restart(compute)
+    assert absent(compute, "pg_commit_ts") == set(range(5))
+    assert compute.query(READ_OTHERS) == written
+    assert not any(absent(compute, slru) for slru in OTHER_SLRUS)
+    restart(compute)
+    freeze(compute)
+    for _ in range(2):
+        assert [len(os.listdir(compute.pgdata / slru)) for slru in OTHER_SLRUS] == [1, 1, 1]
+        restart(compute)
+    compute.kill_everything()

@@ -33,7 +33,6 @@
 #define RESPONSE_HEADER		REQUEST_SIZE
 #define ERROR_HEADER		(1 + 3 * 8)
 #define SLRU_REQUEST_SIZE	(ERROR_HEADER + 1 + 4)
-#define SLRU_XACT			0
 
 bool		neon_pagestream_is_optional = false;
 
@@ -336,15 +335,15 @@ neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumbe
 	return request_page(request_id, entry, block, horizon, horizon);
 }
 
-/* The same for a segment of pg_xact, as of the horizon. */
+/* The same for a segment of an SLRU, as of the horizon. */
 bool
-neon_pagestream_request_xact(uint32 segment)
+neon_pagestream_request_segment(uint8 kind, uint32 segment)
 {
 	char		request[SLRU_REQUEST_SIZE];
 	XLogRecPtr	horizon = neon_horizon();
-	char	   *at = put_header(request, TAG_GETSLRU, NEON_XACT_REQUEST, horizon, horizon);
+	char	   *at = put_header(request, TAG_GETSLRU, NEON_SEGMENT_REQUEST, horizon, horizon);
 
-	*at++ = SLRU_XACT;
+	*at++ = (char) kind;
 	return queue_request(request, put32(at, segment));
 }
 
@@ -377,9 +376,10 @@ parse_response(int length, NeonPageResponse *response)
 	if (length >= ERROR_HEADER)
 	{
 		*response = (NeonPageResponse) {.request_id = get64(at + 1)};
-		if (*at == TAG_SLRU && length == SLRU_REQUEST_SIZE + 4 + NEON_XACT_BYTES && at[ERROR_HEADER] == SLRU_XACT)
+		if (*at == TAG_SLRU && length == SLRU_REQUEST_SIZE + 4 + NEON_SEGMENT_BYTES)
 		{
-			response->is_xact = true;
+			response->is_segment = true;
+			response->fork = (uint8) at[ERROR_HEADER];
 			response->block = get32(at + ERROR_HEADER + 1);
 			response->page = at + SLRU_REQUEST_SIZE + 4;	/* behind the number of pages */
 			return NEON_RECEIVED_RESPONSE;

@@ -1,18 +1,19 @@
 /*
- * xact_status.c
- *		Old segments of pg_xact are fetched when the server first opens them.
+ * old_segments.c
+ *		Old segments of pg_xact, pg_multixact and pg_commit_ts are fetched when the
+ *		server first opens them.
  *
- * An old database has up to 512 MB of them, which would delay every start.  So
+ * An old database has gigabytes of them, which would delay every start.  So
  * compute_ctl puts an empty file that nobody may open in the place of each full
  * segment before the current one.  The server lists and removes these like any
  * other, and without this code fails to open them instead of reading zeros.
  *
- * No transaction of such a segment can still end, because they all precede the
- * oldest prepared one, and on a replica the oldest open one.  So the server only reads
- * them, and never in a critical section.
- * It does hold the lock of an SLRU buffer, and others who need the same
- * page cannot be interrupted while they wait for it.  To keep that rare, the
- * background worker soon fetches the remaining segments, without any lock.
+ * The pageserver leaves out only segments that cannot change any more
+ * (page_service/lazy_slrus.py).  So the server only reads them, and never in a
+ * critical section.  It does hold the lock of an SLRU buffer, and others who need
+ * the same page cannot be interrupted while they wait for it.  To keep that rare,
+ * the background worker soon fetches the remaining segments of pg_xact, without any
+ * lock.  It leaves the other SLRUs alone, which are far larger and seldom read.
  *
  * An ERROR here leaves the buffer marked as being read; SimpleLruWaitIO() expects
  * that, and frees it.
@@ -30,7 +31,26 @@
 #include "utils/timestamp.h"
 
 #define WAIT_SLICE_MS	100
-#define SEGMENTS		4096
+#define XACT_SEGMENTS	4096
+#define XACT			0
+
+/* By the number of each kind in the page protocol. */
+static const char *const directories[] = {"pg_xact/", "pg_multixact/members/", "pg_multixact/offsets/", "pg_commit_ts/"};
+
+static bool
+parse_segment_path(const char *path, uint8 *kind, uint32 *segment)
+{
+	char		rest;
+
+	for (*kind = 0; *kind < lengthof(directories); (*kind)++)
+	{
+		size_t		length = strlen(directories[*kind]);
+
+		if (strncmp(path, directories[*kind], length) == 0)
+			return sscanf(path + length, "%6X%c", segment, &rest) == 1;
+	}
+	return false;
+}
 
 static bool
 is_placeholder(const char *path)
@@ -48,21 +68,21 @@ is_interrupted(void)
 
 /* One attempt.  False when the connection was lost, or is given up with its answer still to come. */
 static bool
-request_segment(uint32 segment, NeonPageResponse *response)
+request_segment(uint8 kind, uint32 segment, NeonPageResponse *response)
 {
 	TimestampTz started = GetCurrentTimestamp();
 	int			timeout_ms = neon_pageserver_response_disconnect_timeout;
 	NeonReceived what;
 
 	neon_abandon_prefetches();
-	if (!(neon_pagestream_connected() || neon_pagestream_connect()) || !neon_pagestream_request_xact(segment) ||
+	if (!(neon_pagestream_connected() || neon_pagestream_connect()) || !neon_pagestream_request_segment(kind, segment) ||
 		!neon_pagestream_flush())
 		return false;
 	while ((what = neon_pagestream_receive(response)) == NEON_RECEIVED_NOTHING && !is_interrupted() &&
 		   !(timeout_ms > 0 && TimestampDifferenceExceeds(started, GetCurrentTimestamp(), timeout_ms)))
 		neon_pagestream_wait(WAIT_SLICE_MS);
-	if (what == NEON_RECEIVED_RESPONSE && response->request_id == NEON_XACT_REQUEST &&
-		(response->error != NULL || (response->is_xact && response->block == segment)))
+	if (what == NEON_RECEIVED_RESPONSE && response->request_id == NEON_SEGMENT_REQUEST &&
+		(response->error != NULL || (response->is_segment && response->fork == kind && response->block == segment)))
 		return true;
 	neon_pagestream_disconnect();
 	return false;
@@ -70,7 +90,7 @@ request_segment(uint32 segment, NeonPageResponse *response)
 
 /* The content of the segment, valid until the next use of the page stream.  NULL after an interrupt, or a report at this level. */
 static const char *
-fetch_segment(uint32 segment, int level)
+fetch_segment(uint8 kind, uint32 segment, int level)
 {
 	TimestampTz deadline = 0;
 	NeonPageResponse response;
@@ -80,7 +100,7 @@ fetch_segment(uint32 segment, int level)
 	{
 		if (is_interrupted())
 			return NULL;
-		if (request_segment(segment, &response))
+		if (request_segment(kind, segment, &response))
 		{
 			if (response.error == NULL)
 				return response.page;
@@ -99,7 +119,7 @@ fetch_segment(uint32 segment, int level)
 	}
 	ereport(level,
 			(errcode(ERRCODE_CONNECTION_FAILURE),
-			 errmsg("could not read \"pg_xact/%04X\" from pageserver %s", segment, neon_pagestream_peer()),
+			 errmsg("could not read \"%s%04X\" from pageserver %s", directories[kind], segment, neon_pagestream_peer()),
 			 errdetail("Last failure: %s.", problem),
 			 errhint("Retry the statement when the pageserver is reachable again.")));
 	return NULL;
@@ -131,7 +151,7 @@ install_segment(const char *path, const char *content)
 	if (fd < 0)
 		return false;
 	errno = ENOSPC;				/* for a short write */
-	ok = write(fd, content, NEON_XACT_BYTES) == NEON_XACT_BYTES && (!is_placeholder(path) || rename(staged, path) == 0);
+	ok = write(fd, content, NEON_SEGMENT_BYTES) == NEON_SEGMENT_BYTES && (!is_placeholder(path) || rename(staged, path) == 0);
 	save_errno = errno;
 	close(fd);
 	unlink(staged);
@@ -143,8 +163,8 @@ static int
 neon_open(const char *path, int flags,...)
 {
 	mode_t		mode = 0;
+	uint8		kind;
 	uint32		segment;
-	char		rest;
 	const char *content;
 	int			fd;
 
@@ -159,9 +179,9 @@ neon_open(const char *path, int flags,...)
 	fd = open(path, flags, mode);
 	if (fd >= 0 || errno != EACCES)
 		return fd;
-	if (IsUnderPostmaster && CritSectionCount == 0 && sscanf(path, "pg_xact/%4X%c", &segment, &rest) == 1 && is_placeholder(path))
+	if (IsUnderPostmaster && CritSectionCount == 0 && parse_segment_path(path, &kind, &segment) && is_placeholder(path))
 	{
-		if ((content = fetch_segment(segment, ERROR)) == NULL)
+		if ((content = fetch_segment(kind, segment, ERROR)) == NULL)
 			raise_interrupt();
 		if (content == NULL || !install_segment(path, content))
 			return -1;
@@ -169,21 +189,21 @@ neon_open(const char *path, int flags,...)
 	return open(path, flags, mode); /* also when another process has fetched it meanwhile */
 }
 
-/* For the worker: fetch all segments that are still absent; false when one failed, or the server stops. */
+/* For the worker: fetch all segments of pg_xact that are still absent; false when one failed, or the server stops. */
 bool
 neon_fetch_all_xact(void)
 {
 	bool		ok = true;
 
-	for (uint32 segment = 0; ok && segment < SEGMENTS; segment++)
+	for (uint32 segment = 0; ok && segment < XACT_SEGMENTS; segment++)
 	{
 		char		path[16];
 		const char *content;
 
-		snprintf(path, sizeof(path), "pg_xact/%04X", segment);
+		snprintf(path, sizeof(path), "%s%04X", directories[XACT], segment);
 		if (!is_placeholder(path))
 			continue;
-		ok = (content = fetch_segment(segment, LOG)) != NULL;
+		ok = (content = fetch_segment(XACT, segment, LOG)) != NULL;
 		if (ok && !(ok = install_segment(path, content)))
 			ereport(LOG, (errcode_for_file_access(), errmsg("could not write file \"%s\": %m", path)));
 	}
@@ -192,7 +212,7 @@ neon_fetch_all_xact(void)
 }
 
 void
-neon_fetch_xact_on_demand(void)
+neon_fetch_segments_on_demand(void)
 {
 	neon_replace_import(open, neon_open, "open");
 }
