@@ -8,11 +8,13 @@
 #include "base/pgcompat.h"
 
 #include "access/xlogdefs.h"
+#include "datatype/timestamp.h"
 #include "fmgr.h"
 #include "nodes/pg_list.h"
 #include "port/atomics.h"
 #include "postmaster/bgworker.h"
 #include "storage/lwlock.h"
+#include "storage/spin.h"
 
 /*
  * An invariant that guards data, checked in every build.  The server ends at once, and the
@@ -60,6 +62,7 @@ extern bool neon_always_resume;
 extern int	neon_hot_pages_interval;	/* s; 0: never */
 extern int	neon_fill_delay;	/* ms, -1 = never */
 extern int	neon_max_write_lag; /* MB; 0 or less: no limit */
+extern int	neon_max_ingest_backlog;	/* ms; 0: no limit */
 extern int	neon_max_flush_lag;
 extern int	neon_max_apply_lag;
 extern int	neon_cache_limit;	/* MB; 0: the disk */
@@ -81,6 +84,16 @@ extern struct config_generic *neon_find_setting(const char *name);
 /* ---- shared.c: what all processes share */
 #define NEON_CONNSTRING_SIZE 4096
 
+/* The measurement of the pageserver's speed; see commit/lag.c. */
+typedef struct NeonIngestPace
+{
+	slock_t		mutex;
+	TimestampTz since;			/* when the present measurement began */
+	XLogRecPtr	written;		/* the end of WAL then */
+	XLogRecPtr	received;		/* what the pageserver had then */
+	double		bytes_per_ms;	/* the previous result; 0 if the pageserver kept up */
+} NeonIngestPace;
+
 typedef struct NeonShared
 {
 	pg_atomic_uint32 selftest_passed;	/* the wrappers were seen to be called */
@@ -96,6 +109,7 @@ typedef struct NeonShared
 	pg_atomic_uint32 victim;	/* see cache/reading/admission.c */
 	pg_atomic_uint32 prewarmed_database;	/* the last one whose catalogs a backend has fetched */
 	pg_atomic_uint32 drains;	/* backends leave at their next idle moment */
+	NeonIngestPace ingest_pace;
 	Latch	   *cache_latch;	/* of the worker, while it runs */
 	pg_atomic_uint64 connstring_begun;	/* a reader's copy is good when both */
 	pg_atomic_uint64 connstring_done;	/* are equal before and after copying */

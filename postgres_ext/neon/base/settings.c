@@ -36,6 +36,7 @@ bool		neon_always_resume = false;
 int			neon_hot_pages_interval = 300;
 int			neon_fill_delay = 1000;
 int			neon_max_write_lag = 256;
+int			neon_max_ingest_backlog = 3000;
 int			neon_max_flush_lag = 10240;
 int			neon_max_apply_lag = -1;
 int			neon_cache_limit = 0;
@@ -227,6 +228,9 @@ neon_define_settings(void)
 	DefineCustomIntVariable("neon.max_replication_write_lag",
 							"Backpressure limit on WAL that pageservers have not received; -1 for no limit.", NULL,
 							&neon_max_write_lag, 256, -1, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
+	DefineCustomIntVariable("neon.max_ingest_backlog",
+							"Backpressure limit on the time that pageservers need for the WAL that they have not received; 0 for no limit.", NULL,
+							&neon_max_ingest_backlog, 3000, 0, INT_MAX, PGC_SIGHUP, GUC_UNIT_MS, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.max_replication_flush_lag",
 							"Backpressure limit on WAL that pageservers have not flushed to disk; -1 for no limit.", NULL,
 							&neon_max_flush_lag, 10240, -1, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);

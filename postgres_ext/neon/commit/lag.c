@@ -4,7 +4,8 @@
  *
  * WAL that pageservers have not received, not written to disk or not uploaded
  * makes the next start slow and fills disks: the local one, the pageservers' and
- * the safekeepers'.  Three limits say how much of it there may be.  A backend
+ * the safekeepers'.  Three limits say how much of it there may be, and a fourth
+ * how long a start or a new branch may have to wait for it.  A backend
  * waits before a statement that writes, between the rows that it changes or locks,
  * whenever it makes a relation longer, and before each call of the server's
  * functions that write, which a SELECT may call a million times.  It never waits
@@ -28,9 +29,12 @@
 #include "tcop/utility.h"
 #include "utils/fmgrprotos.h"
 #include "utils/guc.h"
+#include "utils/timestamp.h"
 
 #define POLL_MS		10
 #define LOOK_WAL_BYTES	(128 << 10)
+#define BACKLOG_MIN_MB	8		/* a pageserver reports its progress only after each batch of 3 MB */
+#define MEASUREMENTS_PER_LIMIT	4
 
 /* Written by the walproposer; zero means that no pageserver has told. */
 typedef struct Positions
@@ -50,13 +54,48 @@ exceeds(XLogRecPtr written, XLogRecPtr reached, int limit_mb)
 	return limit_mb > 0 && reached != 0 && written > reached && written - reached > (uint64) limit_mb << 20;
 }
 
+/*
+ * Whether the pageserver, at its recent speed, needs too long for its backlog.
+ *
+ * A measurement ends only when the pageserver has advanced, so one that restarts
+ * or moves does not stop the writers any sooner than the limits in bytes do.  If it
+ * has reached what was written at the beginning, it may have been idle since, and
+ * its speed is unknown.
+ */
+static bool
+takes_too_long(XLogRecPtr written, XLogRecPtr received)
+{
+	NeonIngestPace *pace = &neon_shared->ingest_pace;
+	TimestampTz now;
+	double		elapsed_ms;
+	double		bytes_per_ms;
+
+	if (neon_max_ingest_backlog == 0 || neon_max_write_lag <= 0 || !exceeds(written, received, BACKLOG_MIN_MB))
+		return false;
+	now = GetCurrentTimestamp();
+	SpinLockAcquire(&pace->mutex);
+	elapsed_ms = (double) (now - pace->since) / 1000;
+	if (received > pace->received && (received >= pace->written || elapsed_ms * MEASUREMENTS_PER_LIMIT >= neon_max_ingest_backlog))
+	{
+		pace->bytes_per_ms = received < pace->written ? (double) (received - pace->received) / elapsed_ms : 0;
+		pace->since = now;
+		pace->written = written;
+		pace->received = received;
+	}
+	bytes_per_ms = pace->bytes_per_ms;
+	SpinLockRelease(&pace->mutex);
+	return bytes_per_ms > 0 && (double) (written - received) > bytes_per_ms * neon_max_ingest_backlog;
+}
+
 static bool
 storage_lags(void)
 {
 	XLogRecPtr	written = GetXLogInsertRecPtr();
 
 	/* the walproposer reports as applied what pageservers have received, and never more than a quorum has */
-	return exceeds(written, ((volatile WalSndCtlData *) WalSndCtl)->lsn[SYNC_REP_WAIT_APPLY], neon_max_write_lag) ||
+	XLogRecPtr	received = ((volatile WalSndCtlData *) WalSndCtl)->lsn[SYNC_REP_WAIT_APPLY];
+
+	return takes_too_long(written, received) || exceeds(written, received, neon_max_write_lag) ||
 		exceeds(written, positions->disk_consistent_lsn, neon_max_flush_lag) ||
 		exceeds(written, positions->remote_consistent_lsn, neon_max_apply_lag);
 }

@@ -162,6 +162,6 @@ def test_old_multixacts_and_commit_timestamps_are_those_that_the_server_wrote(im
     restart(compute)
     freeze(compute)
     for _ in range(2):
-        assert [len(os.listdir(compute.pgdata / slru)) for slru in OTHER_SLRUS] == [1, 1, 1]
+        assert [len(list((compute.pgdata / slru).iterdir())) for slru in OTHER_SLRUS] == [1, 1, 1]
         restart(compute)
     compute.kill_everything()

@@ -6,6 +6,7 @@ import signal
 import struct
 import subprocess
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
@@ -66,6 +67,40 @@ def test_wal_that_nobody_receives_is_bounded(cluster: Cluster) -> None:
     finally:
         cluster.pageserver.signal(signal.SIGCONT)
     compute.query(LOAD.format(rows=60_000))
+    compute.kill_everything()
+
+
+def test_a_backlog_that_would_take_too_long_holds_writers_back(cluster: Cluster) -> None:
+    """The pageserver seems slow here, because it gets only the first 2 MB of its backlog."""
+    compute = cluster.make_compute("slow", **{"neon.max_ingest_backlog": "1ms"})
+    compute.start()
+    compute.query("drop table if exists t; create table t (id int, filler text); insert into t values (0)")
+
+    def has_received(lsn: int) -> bool:
+        return compute.query(f"select replay_lsn >= '{format_lsn(lsn)}' from pg_stat_replication") == [(True,)]
+
+    with compute.connect() as session:
+        session.execute(LOAD.format(rows=10))  # now the session has its catalogs
+        cluster.pageserver.signal(signal.SIGSTOP)
+        try:
+            before = inserted(compute)
+            session.execute(LOAD.format(rows=2_000))
+            for safekeeper in cluster.safekeepers[:2]:
+                safekeeper.process.kill()
+            session.execute("begin; set local statement_timeout = '60s'")
+            session.execute(LOAD.format(rows=20_000))  # a pageserver that is down is not slow
+        finally:
+            cluster.pageserver.signal(signal.SIGCONT)
+        wait_until(lambda: has_received(before + (1 << 20)), "the pageserver to advance", 60)
+        with ThreadPoolExecutor(1) as thread:
+            load = thread.submit(session.execute, LOAD.format(rows=1))
+            try:
+                wait_until(lambda: load.done() or throttled(compute), "the insert to end or to wait", 60)
+                assert not load.done()
+            finally:
+                for safekeeper in cluster.safekeepers[:2]:
+                    safekeeper.process.start()
+            load.result()
     compute.kill_everything()
 
 
