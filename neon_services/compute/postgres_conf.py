@@ -39,6 +39,8 @@ _DEFAULTS = {
     "max_replication_slots": "10",
     # they repair torn pages after a crash, and local files never outlive one; redo at the pageserver needs none
     "full_page_writes": "off",
+    # No compute recovers from a checkpoint. It only frees local WAL, and max_wal_size says when that is due.
+    "checkpoint_timeout": "30min",
     # a page that is not here is a request away: have many on their way
     "effective_io_concurrency": "64",
     "maintenance_io_concurrency": "64",

@@ -501,8 +501,9 @@ class Endpoint:
             await self._place.trash.empty()
         if self._place.parking is not None:
             await self._place.parking.make_room()
-        machine = self._place.settings.machine
-        sized = machine.start_settings(reserved_units, wanted.compute_units, is_always_on=wanted.idle_timeout_s is None)
+        # A promotion writes out a standby's buffers and then discards them, so more of them would only prolong a failover.
+        machine, for_buffers = self._place.settings.machine, 0 if wanted.is_standby else reserved_units
+        sized = machine.start_settings(for_buffers, wanted.compute_units, is_always_on=wanted.idle_timeout_s is None)
         before = None if self.file is None else self.file.first_port
         file = EndpointFile(wanted, self._place.choose_port(self.id, before), reserved_units, sized, str(lib_dir()))
         if before != file.first_port:

@@ -43,10 +43,14 @@ class Machine:
     def start_settings(self, reserved_units: float, max_units: float, *, is_always_on: bool = False) -> dict[str, str]:
         """Return the size-dependent settings that change only with a restart."""
         connections = int(self._memory_units(max_units) * CONNECTIONS_PER_UNIT)
-        reserved_mb, max_mb = (int(self._memory_units(units) * _UNIT_MB) for units in (reserved_units, max_units))
-        shared_mb = _within(SHARED_BUFFERS_MB, reserved_mb // 4)
+        shared_mb = _within(SHARED_BUFFERS_MB, int(self._memory_units(reserved_units) * _UNIT_MB / 4))
+        if is_always_on:
+            # A changed page that leaves the buffers is written to a disk that a safekeeper may share. The minimums divide the
+            # host's memory, so the buffers of all endpoints fit.
+            share_mb = (self.memory_bytes >> 20) * min(1, reserved_units / max(self.units, 0.25))
+            shared_mb = max(shared_mb, int(min(share_mb * 2 / 3, self._memory_units(max_units) * _UNIT_MB / 3)))
         settings = {
-            "shared_buffers": f"{max(shared_mb, min(reserved_mb // 2, max_mb // 4)) if is_always_on else shared_mb}MB",
+            "shared_buffers": f"{shared_mb}MB",
             "max_connections": _within(CONNECTIONS, connections),
             "max_worker_processes": max(8, 2 * self._cpus(max_units) + 4) + _CACHE_WORKERS,
             "autovacuum_max_workers": _within((3, 8), self._cpus(max_units) // 2),

@@ -110,6 +110,8 @@ typedef struct NeonShared
 	pg_atomic_uint32 prewarmed_database;	/* the last one whose catalogs a backend has fetched */
 	pg_atomic_uint32 drains;	/* backends leave at their next idle moment */
 	NeonIngestPace ingest_pace;
+	pg_atomic_uint32 commits_begun; /* see commit/gather.c */
+	pg_atomic_uint32 commits_ended;
 	Latch	   *cache_latch;	/* of the worker, while it runs */
 	pg_atomic_uint64 connstring_begun;	/* a reader's copy is good when both */
 	pg_atomic_uint64 connstring_done;	/* are equal before and after copying */

@@ -46,6 +46,8 @@ neon_attach_shared_memory(void)
 		pg_atomic_init_u32(&neon_shared->prewarmed_database, 0);
 		pg_atomic_init_u32(&neon_shared->drains, 0);
 		SpinLockInit(&neon_shared->ingest_pace.mutex);
+		pg_atomic_init_u32(&neon_shared->commits_begun, 0);
+		pg_atomic_init_u32(&neon_shared->commits_ended, 0);
 		pg_atomic_init_u64(&neon_shared->connstring_begun, 0);
 		pg_atomic_init_u64(&neon_shared->connstring_done, 0);
 		neon_publish_connstring(neon_pageserver_connstring);

@@ -34,6 +34,8 @@ set_signals(int how)
 	sigaddset(&signals, SIGINT);
 	sigaddset(&signals, SIGTERM);
 	sigprocmask(how, &signals, NULL);
+	if (signals_held != (how == SIG_BLOCK))
+		neon_count_commit(how == SIG_BLOCK);
 	signals_held = how == SIG_BLOCK;
 }
 

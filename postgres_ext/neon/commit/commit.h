@@ -20,6 +20,10 @@ extern void neon_guard_commits(void);
 extern void neon_hold_signals(void);
 extern void neon_check_acknowledgement(XLogRecPtr lsn);
 
+/* ---- gather.c: the walproposer gets the commits of many sessions in groups */
+extern void neon_gather_commits(void);
+extern void neon_count_commit(bool begins);
+
 /* ---- file_message.c: small files in the WAL */
 extern void neon_begin_file_message(const char *path, size_t size);
 extern XLogRecPtr neon_end_file_message(void);

@@ -88,7 +88,10 @@ neon_client_authentication(Port *port, int status)
 	neon_check_walsender(port->user_name);
 	Assert(port == MyProcPort);
 	if (neon_is_walproposer())
+	{
+		neon_gather_commits();
 		return;
+	}
 	/* in this process no application_name makes a synchronous standby */
 	SyncRepConfig = NULL;
 	socket_methods = PqCommMethods;

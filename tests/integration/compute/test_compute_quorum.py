@@ -157,6 +157,20 @@ def test_a_cancelled_commit_is_neither_acknowledged_nor_seen(cluster: Cluster, c
 
 
 @pytest.mark.long
+def test_a_lone_commit_after_a_crowd_is_answered(cluster: Cluster, compute: Compute) -> None:
+    """The walsender has seen 40 commits at once, so it keeps the next one for others that never come."""
+    compute.query("create table t (i int)")
+    with no_quorum(cluster):
+        crowd = [Statement(compute, f"insert into t values ({i})") for i in range(40)]
+        wait_for_quorum(compute, *crowd)
+    for statement in crowd:
+        statement.join()
+    lone = Statement(compute, "insert into t values (40)")
+    assert not lone.unanswered()
+    assert [statement.error for statement in (*crowd, lone)] == [None] * 41
+    assert compute.query("select count(distinct i) from t") == [(41,)]
+
+
 def test_a_commit_that_escapes_the_guard_ends_the_server_instead_of_being_acknowledged(cluster: Cluster) -> None:
     libraries = built_with(cluster, [("commit/commit.c", "\tsigaddset(&signals, SIGINT);\n", "")])
     cluster.create_timeline(timeline := TimelineId.generate(), ancestor=cluster.timeline)

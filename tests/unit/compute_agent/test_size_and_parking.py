@@ -35,7 +35,7 @@ def test_settings_follow_the_units_as_far_as_the_host_has_them(machine, low, hig
 
 
 @pytest.mark.parametrize(
-    ("low", "high", "expected"), [(0, 8, "128MB"), (2, 2, "2048MB"), (2, 8, "4096MB"), (28, 56, "57344MB")]
+    ("low", "high", "expected"), [(0, 8, "128MB"), (2, 2, "2730MB"), (2, 8, "5461MB"), (28, 56, "76458MB")]
 )
 def test_an_endpoint_without_cold_starts_gets_more_shared_buffers(low, high, expected):
     assert LARGE.start_settings(low, high, is_always_on=True)["shared_buffers"] == expected
