@@ -132,7 +132,7 @@ _MESH_RULES = ("5140", "5141")  # priorities of the rules of routing that neon_m
 _BUCKETS = ("object_store.service", "bucket_mirror.service")  # their data may be the only copy of everything
 _AGENT = "compute_agent.service"
 _AGENT_GROUP = Path("/sys/fs/cgroup/system.slice", _AGENT)  # each endpoint has a control group in it
-_ENDPOINT_STOP_S = 90.0  # as long as the agent waits
+_ENDPOINT_STOP_S = 1500.0  # as at a shutdown: saving large unlogged tables takes long, and a stop that stalls ends by itself
 #: By the beginning of their names: each needs only later ones to stop cleanly. The broker and the store come last.
 _STOP_ORDER = ("proxy.", "floating_address.", "compute", "control_plane.", "pageserver@", "safekeeper@")
 _NO_MAIN_CLUSTER = Path("/etc/postgresql-common/createcluster.d/neon.conf")  # the role postgres has been here
