@@ -175,6 +175,9 @@ stories: lab-check packages venv ext ## Long stories of operators on hosts of th
 bench: debian-venv ext ## Measure what docs/performance.md reports (40 minutes; needs a quiet machine)
 	$(DEBIAN_VENV)/bin/python -m tests.benchmarks
 
+versus: lab-check packages venv ext ## Compare us with a Patroni cluster (8 hours, or 40 minutes with VERSUS="--seconds 90"; needs Go and a quiet machine)
+	python -m tests.benchmarks.versus $(VERSUS)
+
 ceilings: debian-venv ext ## Project what each service could do with many cores of this machine's speed (2 minutes; needs a quiet machine)
 	$(DEBIAN_VENV)/bin/python -m tests.benchmarks.bench_ceilings
 
@@ -199,4 +202,4 @@ reference: venv ## Regenerate the tables and the OpenAPI document in docs/refere
 include libraries.mk lab.mk
 .PHONY: help venv debian-venv packages lint lint-python lint-javascript lint-playbooks check check-parts check-unit check-simulation check-style
 .PHONY: flaky release-gate rotation test test-parts test-packages test-venv test-hosts test-playbooks test-processes
-.PHONY: test-debian-python test-major test-other-major test-differential shard shards affected test-all suites history stories bench ceilings simulate soak mutations reference
+.PHONY: test-debian-python test-major test-other-major test-differential shard shards affected test-all suites history stories bench versus ceilings simulate soak mutations reference
