@@ -3,7 +3,7 @@
 #   wal/         the scanner that finds where WAL records end
 #   lane/        the commit fast path of safekeepers and the walproposer
 #   pageserver/  reads of pages, and the bulk work of writing layers
-#   proxy/       the relay of sessions, with TLS
+#   proxy/       the relay of sessions, with TLS, and rows as JSON
 # Objects go to $(OUT) too; nothing is written next to the sources.
 include flags.mk
 OUT ?= ../build/lib/native

@@ -124,10 +124,9 @@ class FrameConnection(asyncio.BufferedProtocol):
         if self.on_idle is not None and not self._feeding:
             self.on_idle(self.idle)
 
-    def _split(self) -> None:
-        """Hand on the messages in the buffer, and keep the rest."""
+    def _split(self, consumed: int = 0) -> None:
+        """Hand on the messages in the buffer that follow the ``consumed`` bytes, and keep the rest."""
         view = memoryview(self._buffer)[: self._filled]
-        consumed = 0
         try:
             while self._untagged and self._filled - consumed >= 4:
                 length = int.from_bytes(view[consumed : consumed + 4], "big")

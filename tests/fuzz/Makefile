@@ -7,7 +7,7 @@ CLANG ?= clang
 CPPFLAGS += -DNEON_ASSERTIONS $(addprefix -I../../postgres_ext/,waldec inline_redo) -isystem $(shell $(PG_CONFIG) --includedir-server)
 
 objects = $(patsubst ../../%.c,$(OUT)/%.o,$(wildcard $(addprefix ../../,$1)))
-FUZZERS := $(addprefix $(OUT)/,waldec_fuzz lane_fuzz pagestream_fuzz relay_fuzz kept_fuzz inline_redo_fuzz)
+FUZZERS := $(addprefix $(OUT)/,waldec_fuzz lane_fuzz pagestream_fuzz relay_fuzz kept_fuzz data_rows_fuzz inline_redo_fuzz)
 WALDEC := tests/fuzz/waldec_fuzz.c postgres_ext/waldec/*.c neon_native/wal/*.c
 
 all: $(FUZZERS)
@@ -16,6 +16,7 @@ $(OUT)/lane_fuzz: $(call objects,tests/fuzz/lane_fuzz/*.c neon_native/lane/*.c n
 $(OUT)/pagestream_fuzz: $(call objects,tests/fuzz/pagestream_fuzz.c neon_native/pageserver/*.c neon_native/threads/*.c neon_native/wal/crc32c.c)
 $(OUT)/relay_fuzz: $(call objects,tests/fuzz/relay_fuzz.c neon_native/proxy/*.c)
 $(OUT)/kept_fuzz: $(call objects,tests/fuzz/kept_fuzz.c neon_native/proxy/*.c)
+$(OUT)/data_rows_fuzz: $(call objects,tests/fuzz/data_rows_fuzz.c neon_native/proxy/data_rows.c)
 $(OUT)/inline_redo_fuzz: $(call objects,tests/fuzz/inline_redo_fuzz.c postgres_ext/inline_redo/*.c postgres_ext/waldec/record.c)
 
 $(FUZZERS):

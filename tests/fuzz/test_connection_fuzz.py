@@ -14,7 +14,13 @@ from tests.harness import seeds
 @pytest.mark.long
 @pytest.mark.postgres
 @pytest.mark.parametrize(
-    ("driver", "load"), [("pagestream_fuzz", "5000 inputs"), ("relay_fuzz", "2000 sessions"), ("kept_fuzz", "50000 streams")]
+    ("driver", "load"),
+    [
+        ("pagestream_fuzz", "5000 inputs"),
+        ("relay_fuzz", "2000 sessions"),
+        ("kept_fuzz", "50000 streams"),
+        ("data_rows_fuzz", "500000 results"),
+    ],
 )
 def test_sanitizers_find_nothing(fuzzers: Path, driver: str, load: str) -> None:
     seed = seeds.current()

@@ -217,7 +217,7 @@ class SqlOverHttp:
 
         async def encode(results: list[Result]) -> list[bytes]:
             work = partial(encode_answer, results, modes, raw=headers.get(_RAW) == "true", is_batch=opening is not None)
-            large = sum(len(row) for result in results for row in result.rows) > _INLINE_BYTES
+            large = sum(len(batch) for result in results for batch in result.batches) > _INLINE_BYTES
             try:
                 return await asyncio.to_thread(work) if large else work()
             except (ValueError, RecursionError) as error:

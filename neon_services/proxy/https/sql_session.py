@@ -17,6 +17,7 @@ from neon_services.protocols.pgwire import message
 from neon_services.protocols.scram import Keys
 from neon_services.proxy.computes import send_cancel
 from neon_services.proxy.control_plane import Compute
+from neon_services.proxy.https.data_rows import BATCH_BYTES, first_batch
 from neon_services.proxy.https.large_bodies import SMALL_BYTES, NoTurn, Turn
 
 log = logging.getLogger(__name__)
@@ -26,6 +27,7 @@ MAX_ANSWER_BYTES = 64 * 1024 * 1024
 _BUFFER_BYTES = 16 * 1024  # many sessions wait in the pool; one that gets a larger message makes it larger
 _MESSAGE_BYTES = 50  # what Python needs to keep a message, besides its content
 _STATUS, _KEY, _READY, _ERROR, _DESCRIPTION, _ROW, _COMPLETE, _COPY_IN, _EMPTY = b"SKZETDCGI"
+_HEAD = struct.Struct("!Bi")  # a message's tag and length
 _FIELD = struct.Struct("!ihihih")  # what follows a column's name
 _TEXT_RESULT = struct.pack("!hh", 1, 0)
 _BIND_WITHOUT_NAMES = b"\0\0" + struct.pack("!h", 0)  # portal, statement, parameters all in text
@@ -60,8 +62,13 @@ class Result:
     """The result of one statement."""
 
     columns: list[Column] = field(default_factory=list)
-    rows: list[bytes] = field(default_factory=list)  #: bodies of DataRow messages
+    batches: list[bytearray] = field(default_factory=list)  #: whole DataRow messages
     tag: str = ""
+
+    def add_rows(self, messages: bytes | memoryview) -> None:
+        if not self.batches or len(self.batches[-1]) + len(messages) > BATCH_BYTES:
+            self.batches.append(bytearray())
+        self.batches[-1] += messages
 
 
 @dataclass(slots=True)
@@ -117,6 +124,19 @@ class SqlSession(pgclient.PgClient):
             self.transport.pause_reading()
             answer.waiting = asyncio.get_running_loop().create_task(self._read_on(answer.turn, answer.done))
 
+    def _split(self, consumed: int = 0) -> None:
+        """Take the rows at the beginning of the buffer in batches, because most reads of a large result have nothing else."""
+        while rows := first_batch(self._whole[consumed : self._filled]):
+            if self._chunk is not None:
+                self._chunk += rows
+            elif self._answer is not None and self._answer.room >= len(rows):
+                self._answer.room -= len(rows)
+                self._answer.current.add_rows(rows)
+            else:
+                break
+            consumed += len(rows)
+        super()._split(consumed)
+
     async def _read_on(self, turn: Turn, done: "asyncio.Future[None]") -> None:
         try:
             await turn.take()
@@ -132,7 +152,7 @@ class SqlSession(pgclient.PgClient):
 
     def on_message(self, tag: int, body: memoryview) -> None:
         if self._chunk is not None:
-            self._chunk += struct.pack("!Bi", tag, len(body) + 4)
+            self._chunk += _HEAD.pack(tag, len(body) + 4)
             self._chunk += body
             if tag == _COPY_IN:
                 self.write(_COPY_FAIL)
@@ -155,7 +175,7 @@ class SqlSession(pgclient.PgClient):
         if answer.room < 0:
             self.on_violation(ProtocolViolation("too large"))
         elif tag == _ROW:
-            answer.current.rows.append(bytes(body))
+            answer.current.add_rows(_HEAD.pack(tag, len(body) + 4) + body)
         elif tag == _DESCRIPTION:
             answer.current.columns = _columns(bytes(body))
         elif tag in (_COMPLETE, _EMPTY):

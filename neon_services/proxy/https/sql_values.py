@@ -6,6 +6,8 @@ from typing import Any
 
 from psycopg.postgres import types as _types
 
+from neon_services.proxy.https.data_rows import AS_BOOLEAN, AS_INTEGER, AS_STRING
+
 _BOOL, _JSON = 16, (114, 3802)
 _INTEGERS, _FLOATS = (21, 23), (700, 701)  # an int8 does not fit into JavaScript's numbers
 _BOX_ARRAY = 1020  # the only one whose elements are not separated by commas
@@ -38,6 +40,13 @@ def _array_item(value: Any) -> str:
 def is_nested(type_oid: int) -> bool:
     """Return whether ``to_json`` parses values of this type into lists and objects."""
     return type_oid in _JSON or type_oid in _ELEMENT
+
+
+def plain_kind(type_oid: int) -> int:
+    """Return how ``data_rows`` writes values of this type, or 0 if they need ``to_json``."""
+    if type_oid in _FLOATS or is_nested(type_oid):
+        return 0
+    return AS_BOOLEAN if type_oid == _BOOL else AS_INTEGER if type_oid in _INTEGERS else AS_STRING
 
 
 def to_json(text: str | None, type_oid: int) -> Any:

@@ -156,7 +156,7 @@ async def test_large_requests_and_answers(front: Front, sql: Sql) -> None:
     for query in (
         "select repeat('x', 68000000)",
         "select repeat('x', 1000) from generate_series(1, 70000)",
-        "select from generate_series(1, 1400000)",
+        "select from generate_series(1, 10000000)",
         "select repeat(chr(1), 1000) from generate_series(1, 50000)",
     ):
         assert "too large" in (await sql({"query": query}, status=507))["message"]

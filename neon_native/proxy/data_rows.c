@@ -1,0 +1,178 @@
+/*
+ * DataRow messages to JSON.  They come from a tenant's Postgres, so every length is checked, and no value can end its string.
+ *
+ * The output is the same as that of Python's json module with ensure_ascii=False.
+ */
+#include <assert.h>
+#include <string.h>
+
+#include "data_rows.h"
+#include "network_order.h"
+
+#define HEAD_BYTES 5			/* the tag and the length */
+#define NULL_LENGTH UINT32_MAX
+
+/* It counts on when the room is used up, so that the caller learns how much it needs. */
+typedef struct Output
+{
+	uint8_t    *data;
+	size_t		room;
+	size_t		length;
+} Output;
+
+static inline void
+put(Output *out, const void *bytes, size_t length)
+{
+	if (out->length + length <= out->room)
+		memcpy(out->data + out->length, bytes, length);
+	out->length += length;
+}
+
+#define PUT(out, literal) put(out, "" literal, sizeof(literal) - 1)
+
+static inline bool
+needs_escape(uint8_t byte)
+{
+	return byte < 0x20 || byte == '"' || byte == '\\';
+}
+
+/* The same for any of eight bytes: subtracting n sets the top bit of an ASCII byte below n. */
+static inline bool
+any_needs_escape(const uint8_t *at)
+{
+	const uint64_t each = 0x0101010101010101;
+	uint64_t	word;
+
+	memcpy(&word, at, sizeof(word));
+	return ((word - each * 0x20) | ((word ^ each * '"') - each) | ((word ^ each * '\\') - each)) & ~word & each * 0x80;
+}
+
+static void
+put_escape(Output *out, uint8_t byte)
+{
+	static const char letters[] = {['\b'] = 'b', ['\t'] = 't', ['\n'] = 'n', ['\f'] = 'f', ['\r'] = 'r', ['"'] = '"', ['\\'] = '\\'};
+
+	assert(needs_escape(byte));
+	if (letters[byte])
+		put(out, (char[]) {'\\', letters[byte]}, 2);
+	else
+		put(out, (char[]) {'\\', 'u', '0', '0', "01"[byte >> 4], "0123456789abcdef"[byte & 15]}, 6);
+}
+
+static void
+put_string(Output *out, const uint8_t *text, size_t length)
+{
+	size_t		copied = 0;
+
+	PUT(out, "\"");
+	for (size_t at = 0; at < length;)
+	{
+		if (length - at >= 8 && !any_needs_escape(text + at))
+			at += 8;
+		else if (needs_escape(text[at++]))
+		{
+			put(out, text + copied, at - 1 - copied);
+			put_escape(out, text[at - 1]);
+			copied = at;
+		}
+	}
+	put(out, text + copied, length - copied);
+	PUT(out, "\"");
+}
+
+static bool
+is_integer(const uint8_t *text, size_t length)
+{
+	size_t		first = length > 0 && text[0] == '-';
+
+	for (size_t at = first; at < length; at++)
+		if (text[at] < '0' || text[at] > '9')
+			return false;
+	return length > first && (text[first] != '0' || length == 1);
+}
+
+static bool
+put_value(Output *out, char kind, const uint8_t *text, size_t length)
+{
+	assert(kind == AS_STRING || kind == AS_INTEGER || kind == AS_BOOLEAN);
+	if (kind == AS_STRING)
+		put_string(out, text, length);
+	else if (kind == AS_BOOLEAN && length == 1 && text[0] == 't')
+		PUT(out, "true");
+	else if (kind == AS_BOOLEAN)
+		PUT(out, "false");
+	else if (is_integer(text, length))
+		put(out, text, length);
+	else
+		return false;
+	return true;
+}
+
+/* False unless the body of the message has exactly the shape's columns. */
+static bool
+put_columns(Output *out, const uint8_t *at, const uint8_t *end, const char *shape)
+{
+	size_t		announced,
+				count = 0;
+
+	if (end - at < 2)
+		return false;
+	announced = (size_t) at[0] << 8 | at[1];
+	for (at += 2; *shape; count++)
+	{
+		char		kind = *shape++;
+		size_t		before = strlen(shape);
+		uint32_t	length;
+
+		if (end - at < 4)
+			return false;
+		length = network_u32(at);
+		at += 4;
+		put(out, shape, before);
+		shape += before + 1;
+		if (length == NULL_LENGTH)
+			PUT(out, "null");
+		else if (length <= (size_t) (end - at) && put_value(out, kind, at, length))
+			at += length;
+		else
+			return false;
+	}
+	return count == announced && at == end;
+}
+
+/* The size of the DataRow message at "data", or 0 if there is no whole one. */
+static size_t
+row_bytes(const uint8_t *data, size_t length)
+{
+	size_t		size = length >= HEAD_BYTES && data[0] == 'D' ? (size_t) network_u32(data + 1) + 1 : 0;
+
+	return size >= HEAD_BYTES && size <= length ? size : 0;
+}
+
+size_t
+data_rows_span(const uint8_t *data, size_t length)
+{
+	size_t		at = 0;
+
+	for (size_t size; (size = row_bytes(data + at, length - at)) > 0;)
+		at += size;
+	return at;
+}
+
+int64_t
+data_rows_to_json(const uint8_t *rows, size_t length, const char *shape, bool as_objects, uint8_t *out, size_t room)
+{
+	Output		output = {out, room, 0};
+
+	for (size_t at = 0, size; at < length; at += size)
+	{
+		size = row_bytes(rows + at, length - at);
+		if (at > 0)
+			PUT(&output, ", ");
+		put(&output, as_objects ? "{" : "[", 1);
+		if (size == 0 || !put_columns(&output, rows + at + HEAD_BYTES, rows + at + size, shape))
+			return -1;
+		put(&output, as_objects ? "}" : "]", 1);
+	}
+	return (int64_t) output.length;
+}
