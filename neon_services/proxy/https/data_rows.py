@@ -30,9 +30,9 @@ def shape_of(kinds: list[int], keys: list[str]) -> bytes:
     return "".join(f"{kind:c}{', ' if number else ''}{key}\0" for number, (kind, key) in columns).encode()
 
 
-def to_json(batch: bytearray, shape: bytes, *, as_objects: bool, most: int) -> bytes | None:
+def to_json(batch: bytearray, shape: bytes, *, as_objects: bool, most: int) -> bytearray | None:
     """Return the rows with commas between them, or None if that takes more than ``most`` bytes. Raises ValueError."""
-    out = bytearray(2 * min(len(batch), BATCH_BYTES))
+    out = bytearray(len(batch) + min(len(batch), BATCH_BYTES))
     while True:
         length = _library().data_rows_to_json(_address(batch), len(batch), shape, as_objects, _address(out), len(out))
         if length < 0:
@@ -42,7 +42,7 @@ def to_json(batch: bytearray, shape: bytes, *, as_objects: bool, most: int) -> b
         if length <= len(out):
             del out[length:]
             # A session can change its client_encoding, so the text may not be UTF-8.
-            return bytes(out) if out.isascii() else out.decode(errors="replace").encode()
+            return out if out.isascii() else bytearray(out.decode(errors="replace"), "utf-8")
         out = bytearray(length)
 
 

@@ -14,10 +14,11 @@ from neon_services.proxy.https.sql_values import is_nested, plain_kind, to_json
 #: Escapes and the names of columns make JSON larger than the rows.
 MAX_JSON_BYTES = 4 * MAX_ANSWER_BYTES
 _TOO_LARGE = f"response is too large (max is {MAX_JSON_BYTES} bytes of JSON)"
+Part = bytes | bytearray
 _dump = json.JSONEncoder(ensure_ascii=False).encode
 
 
-def _plain_rows(result: Result, kinds: list[int], *, arrays: bool) -> Iterator[bytes]:
+def _plain_rows(result: Result, kinds: list[int], *, arrays: bool) -> Iterator[Part]:
     shape = data_rows.shape_of(kinds, ["" if arrays else f"{_dump(column.name)}: " for column in result.columns])
     for batch in result.batches:
         rows = data_rows.to_json(batch, shape, as_objects=not arrays, most=MAX_JSON_BYTES)
@@ -26,7 +27,7 @@ def _plain_rows(result: Result, kinds: list[int], *, arrays: bool) -> Iterator[b
         yield rows
 
 
-def _rows(result: Result, *, raw: bool, arrays: bool) -> Iterator[bytes]:
+def _rows(result: Result, *, raw: bool, arrays: bool) -> Iterator[Part]:
     """Yield the JSON of each batch. Python finishes it if a type needs parsing, or if a column hides another of its name."""
     names, oids = [column.name for column in result.columns], [column.type_oid for column in result.columns]
     kinds = [data_rows.AS_STRING if raw else plain_kind(oid) for oid in oids]
@@ -56,7 +57,7 @@ def _field(column: Column) -> dict[str, str | int]:
     }
 
 
-def _parts(result: Result, *, raw: bool, arrays: bool) -> Iterator[bytes]:
+def _parts(result: Result, *, raw: bool, arrays: bool) -> Iterator[Part]:
     yield f'{{"fields": {_dump([_field(column) for column in result.columns])}, "rows": ['.encode()
     for number, rows in enumerate(_rows(result, raw=raw, arrays=arrays)):
         yield b", " + rows if number else rows
@@ -65,9 +66,9 @@ def _parts(result: Result, *, raw: bool, arrays: bool) -> Iterator[bytes]:
     yield f"], {_dump({'command': command, 'rowCount': count, 'rowAsArray': arrays})[1:]}".encode()
 
 
-def encode_answer(results: list[Result], array_modes: list[bool], *, raw: bool, is_batch: bool) -> list[bytes]:
+def encode_answer(results: list[Result], array_modes: list[bool], *, raw: bool, is_batch: bool) -> list[Part]:
     """Encode the body of the answer, in parts. Raises ValueError or AnswerTooLarge."""
-    parts, size = [b'{"results": ['] if is_batch else [], 0
+    parts, size = list[Part]([b'{"results": ['] if is_batch else []), 0
     for number, (result, arrays) in enumerate(zip(results, array_modes, strict=True)):
         parts += [b", "] if number else []
         for part in _parts(result, raw=raw, arrays=arrays):

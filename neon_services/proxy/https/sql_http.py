@@ -20,7 +20,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.protocols.pgwire import ServerError
 from neon_services.proxy import refusals
 from neon_services.proxy.https.large_bodies import SMALL_BYTES, LargeBodies, NoTurn, Turn, structure_bytes
-from neon_services.proxy.https.sql_answers import encode_answer
+from neon_services.proxy.https.sql_answers import Part, encode_answer
 from neon_services.proxy.https.sql_pool import MAX_IDLE_PER_ENDPOINT, Login, SqlPool
 from neon_services.proxy.https.sql_session import AnswerTooLarge, NotBegun, Result, SqlSession, StatementFailed
 from neon_services.proxy.https.sql_values import to_text
@@ -215,7 +215,7 @@ class SqlOverHttp:
                 return await _stream(request, session, statements[0][0])
         modes = [_array_mode(query, headers) for query in queries]
 
-        async def encode(results: list[Result]) -> list[bytes]:
+        async def encode(results: list[Result]) -> list[Part]:
             work = partial(encode_answer, results, modes, raw=headers.get(_RAW) == "true", is_batch=opening is not None)
             large = sum(len(batch) for result in results for batch in result.batches) > _INLINE_BYTES
             try:
@@ -223,7 +223,7 @@ class SqlOverHttp:
             except (ValueError, RecursionError) as error:
                 raise BadRequest(f"the answer cannot be put into JSON (ask for {_RAW}): {error}") from None
 
-        async def run(session: SqlSession) -> list[bytes]:
+        async def run(session: SqlSession) -> list[Part]:
             try:
                 if opening is None:
                     return await encode(await session.execute(statements, turn))
@@ -237,7 +237,7 @@ class SqlOverHttp:
         sent = _FROM_ANYWHERE | echoed | {"Content-Type": "application/json; charset=utf-8"}
         return await _send(request, parts, sent) if turn.is_taken else web.Response(body=b"".join(parts), headers=sent)
 
-    async def _in_session(self, login: Login, address: str, run: Callable[[SqlSession], Awaitable[list[bytes]]]) -> list[bytes]:
+    async def _in_session(self, login: Login, address: str, run: Callable[[SqlSession], Awaitable[list[Part]]]) -> list[Part]:
         """Call ``run`` in a pooled session, and retry if that was dead.
 
         The compute ends the pool's sessions when a statement needs their database, so any of them can be gone.
@@ -276,7 +276,7 @@ async def _read_body(request: web.Request, turn: Turn) -> Any:
         raise BadRequest(f"invalid body: {error}") from None
 
 
-async def _send(request: web.Request, parts: list[bytes], headers: dict[str, str]) -> web.StreamResponse:
+async def _send(request: web.Request, parts: list[Part], headers: dict[str, str]) -> web.StreamResponse:
     """Send a large answer within a time limit, because a slow client must not keep the request's turn."""
     response = web.StreamResponse(headers=headers)
     response.content_length = sum(map(len, parts))
@@ -314,8 +314,8 @@ async def _transaction(
     opening: str,
     statements: list[Statement],
     turn: Turn,
-    encode: Callable[[list[Result]], Awaitable[list[bytes]]],
-) -> list[bytes]:
+    encode: Callable[[list[Result]], Awaitable[list[Part]]],
+) -> list[Part]:
     """Run the statements in one transaction.
 
     It commits only when the answer is ready, so that an error never hides a commit.

@@ -65,10 +65,11 @@ class Result:
     batches: list[bytearray] = field(default_factory=list)  #: whole DataRow messages
     tag: str = ""
 
-    def add_rows(self, messages: bytes | memoryview) -> None:
-        if not self.batches or len(self.batches[-1]) + len(messages) > BATCH_BYTES:
+    def add_rows(self, *pieces: bytes | memoryview) -> None:
+        if not self.batches or len(self.batches[-1]) + sum(map(len, pieces)) > BATCH_BYTES:
             self.batches.append(bytearray())
-        self.batches[-1] += messages
+        for piece in pieces:
+            self.batches[-1] += piece
 
 
 @dataclass(slots=True)
@@ -175,7 +176,7 @@ class SqlSession(pgclient.PgClient):
         if answer.room < 0:
             self.on_violation(ProtocolViolation("too large"))
         elif tag == _ROW:
-            answer.current.add_rows(_HEAD.pack(tag, len(body) + 4) + body)
+            answer.current.add_rows(_HEAD.pack(tag, len(body) + 4), body)
         elif tag == _DESCRIPTION:
             answer.current.columns = _columns(bytes(body))
         elif tag in (_COMPLETE, _EMPTY):
