@@ -58,7 +58,7 @@ def stop(local):
 
 
 def web_of(local):
-    return re.search(r"(http://\S+)/#login", local.text)[1]
+    return re.search(r"NEON_API_HOST is (http://\S+)/api/v2", local.text)[1]
 
 
 def test_a_plain_connection_string_reaches_main_and_a_name_reaches_its_branch(local, port, monkeypatch):
@@ -72,7 +72,7 @@ def test_a_plain_connection_string_reaches_main_and_a_name_reaches_its_branch(lo
     assert execute(main, "select n, current_setting('is_superuser'), current_setting('max_connections') from t") == [
         (1, "on", "200")
     ]
-    wait_until(lambda: "#login" in local.text, "its description")
+    wait_until(lambda: "NEON_API_HOST" in local.text, "its description")
     assert local.text.count("database system is ready to accept connections") == 2
 
     api = f"{web_of(local)}/api/v2/projects"

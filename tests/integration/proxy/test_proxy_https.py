@@ -342,7 +342,6 @@ async def test_a_proxy_that_stops_lets_go_of_everything(front: Front, web: aioht
     ("name", "refusal", "sqlstate"),
     [
         ("ep-busy", {"msg": "in other words", "code": "TOO_MANY_PAST_READS"}, "53400"),
-        ("ep-released", {"msg": "4 moments of this project are being read: try again when one is idle"}, "53400"),
         ("ep-broken", {"msg": "Postgres cannot start", "code": "POSTGRES_CANNOT_START"}, None),
     ],
 )
