@@ -9,8 +9,8 @@ import msgspec
 
 from neon_services.admin.client import PROBE_TIMEOUT_S, RequestFailed
 from neon_services.admin.cluster import Cluster
-from neon_services.ground.auth import Scope
 from neon_services.ground.errors import ConfigError
+from neon_services.ground.signing import Scope
 from neon_services.protocols.admin_commands import TEXT_MAX, Command, operator_name
 
 #: They change nothing and give out no data, and monitoring runs them every minute.

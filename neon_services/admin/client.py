@@ -15,9 +15,9 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from neon_services.ground.auth import Scope, sign_token
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.net import Endpoint
+from neon_services.ground.signing import Scope, sign_token
 
 TOKEN_LIFE_S = 3600
 PROBE_TIMEOUT_S = 5.0

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from neon_services.admin.client import Client, RequestFailed
-from neon_services.ground.auth import Scope
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.net import Endpoint, parse_endpoint
+from neon_services.ground.signing import Scope
 from neon_services.protocols.node_status import COMPUTE_HOST, PAGESERVER, SAFEKEEPER
 
 T = TypeVar("T")

@@ -4,7 +4,7 @@ import msgspec
 
 from neon_services.admin.client import PROBE_TIMEOUT_S, RequestFailed
 from neon_services.admin.cluster import Cluster, Node, Tenant, ask_all
-from neon_services.ground.auth import Scope
+from neon_services.ground.signing import Scope
 from neon_services.protocols.judgement import Findings, NodeReport, Placement, judge
 from neon_services.protocols.node_status import PAGESERVER, Down, NodeStatus, PageserverStatus, SafekeeperStatus, read_status
 

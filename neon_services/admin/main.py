@@ -15,17 +15,16 @@ from pathlib import Path
 from typing import Any
 
 from neon_services import __version__
-from neon_services.admin import completion, follow, placement, programs, repair, reports, row_history, transfer
+from neon_services.admin import completion, follow, placement, programs, repair, reports, row_history
 from neon_services.admin.audit import audited
 from neon_services.admin.backup import commands as backup
 from neon_services.admin.client import TOKEN_LIFE_S, Client, read_file, read_local_state
 from neon_services.admin.cluster import PATHS, Cluster, Node
 from neon_services.admin.output import EXIT_PROBLEMS, Result, printable
-from neon_services.admin.stock_tar import rewriting
-from neon_services.ground.auth import Scope
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.lsn import Lsn, parse_lsn
 from neon_services.ground.net import Endpoint, parse_endpoint
+from neon_services.ground.signing import Scope
 from neon_services.local.processes import DEFAULT_DATA
 from neon_services.local.services import HOST
 from neon_services.protocols import shared_options
@@ -265,6 +264,8 @@ def _add_programs(command: Callable[..., argparse.ArgumentParser], commands: Any
 
 
 def _import(cluster: Cluster, arguments: argparse.Namespace) -> Result:
+    from neon_services.admin import transfer  # it loads psycopg and asyncio, which would double the time of other commands
+
     if arguments.local or arguments.data:
         raise ConfigError("only site.yml can put an imported timeline into service: with neon-local, use pg_dump and psql")
     return transfer.import_backup(cluster, arguments.tenant, sys.stdin.buffer, _consent(arguments))
@@ -324,6 +325,8 @@ def _login(arguments: argparse.Namespace, *, for_follower: bool) -> dict[str, st
 
 
 def _import_project(cluster: Cluster, arguments: argparse.Namespace) -> Result:
+    from neon_services.admin import transfer
+
     follows = arguments.follow != "no"
     if not follows and (arguments.slot or arguments.max_rate):
         raise ConfigError("--slot and --max-rate need --follow")
@@ -362,6 +365,9 @@ def _cut_over(cluster: Cluster, arguments: argparse.Namespace) -> Result:
 
 
 def _export(cluster: Cluster, arguments: argparse.Namespace) -> Result | None:
+    from neon_services.admin import transfer
+    from neon_services.admin.stock_tar import rewriting
+
     name, discarded = arguments.timeline, arguments.discard_unlogged or []
     if arguments.directory is not None:
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up

@@ -14,10 +14,10 @@ from neon_services.admin.output import Result, printable
 from neon_services.admin.progress import Progress
 from neon_services.admin.repair import end_lsn, wait_for_commits
 from neon_services.admin.source import Source
-from neon_services.ground.auth import Scope
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
+from neon_services.ground.signing import Scope
 from neon_services.protocols import pgclient
 from neon_services.protocols.node_status import PAGESERVER
 from neon_services.source.consent import judge_export

@@ -15,25 +15,25 @@ import re
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
 from pathlib import Path
 from typing import Any, TypeVar
 
 import jwt
 from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 from prometheus_client import Gauge
 
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.reload import Reloadable
+from neon_services.ground.signing import ALGORITHM
+from neon_services.ground.signing import Scope as Scope
 
 log = logging.getLogger(__name__)
 
 _Id = TypeVar("_Id", TenantId, TimelineId)
 
-ALGORITHM = "EdDSA"
 MAX_TOKEN_BYTES = 8192
 #: How far the clock may be off when a storage token is checked. Neon's services allow the same.
 LEEWAY_S = 60.0
@@ -60,29 +60,6 @@ class InvalidToken(NeonError):
 
 class PermissionDenied(NeonError):
     """A valid token that does not allow this: HTTP status 403."""
-
-
-class Scope(StrEnum):
-    """The purpose of a token, with Neon's names.
-
-    Three scopes are not in upstream Neon. ``proxy`` opens only the requests that proxies send to the control plane.
-    ``compute_agent`` opens only the agent of the compute host that the token names, because a user with a shell there can take
-    the agent's port and receive that token. ``timeline`` opens one timeline's pages and WAL. It is a scope because an earlier
-    release would ignore a mere claim.
-    """
-
-    TENANT = "tenant"
-    PAGESERVER_API = "pageserverapi"
-    SAFEKEEPER_DATA = "safekeeperdata"
-    TENANT_ENDPOINT = "tenantendpoint"
-    GENERATIONS_API = "generations_api"
-    ADMIN = "admin"
-    INFRA = "infra"
-    SCRUBBER = "scrubber"
-    CONTROLLER_PEER = "controller_peer"
-    PROXY = "proxy"
-    COMPUTE_AGENT = "compute_agent"
-    TIMELINE = "timeline"
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,11 +127,6 @@ def bearer_token(authorization: str | None) -> str:
     if kind.lower() != "bearer" or not token.strip():
         raise InvalidToken("the Authorization header is not `Bearer <JWT>`")
     return token.strip()
-
-
-def sign_token(key: Ed25519PrivateKey, claims: dict[str, Any]) -> str:
-    """A token with these claims. Services only check tokens; this is for the owner of the private key."""
-    return jwt.encode(claims, jwt.Key.load(key, ALGORITHM))
 
 
 # -- keys

@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import secrets
+import ssl
 import time
 import urllib.error
 import urllib.request
@@ -16,10 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from neon_services.ground.auth import Scope
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.ids import TenantId, TimelineId
-from neon_services.ground.tls import client_context
+from neon_services.ground.signing import Scope
 from neon_services.local.processes import LIBRARIES, SCRIPTS, Process, ServiceFailed, make_directory, write_private
 from neon_services.local.tokens import Tokens
 
@@ -47,8 +47,16 @@ def _opener(*handlers: urllib.request.BaseHandler) -> urllib.request.OpenerDirec
     return urllib.request.build_opener(urllib.request.ProxyHandler({}), *handlers)  # a proxy does not lead to this machine
 
 
-#: From Python 3.12 on, each new opener reads all of the system's certificate authorities.
-_default_opener = functools.cache(_opener)
+@functools.cache
+def _default_opener() -> urllib.request.OpenerDirector:
+    # Without a context, the opener would read all of the system's certificate authorities, although none is for this machine.
+    return _opener(urllib.request.HTTPSHandler(context=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)))
+
+
+def _trusting(ca_file: Path) -> urllib.request.OpenerDirector:
+    from neon_services.ground.tls import client_context  # slow to import, and neon-admin needs this module
+
+    return _opener(urllib.request.HTTPSHandler(context=client_context(ca_file)))
 
 
 def http(
@@ -58,7 +66,7 @@ def http(
     data = None if body is None else json.dumps(body).encode()
     headers = {"Content-Type": "application/json"} | ({} if token is None else {"Authorization": f"Bearer {token}"})
     request = urllib.request.Request(url, data=data, method=method, headers=headers)
-    opener = _default_opener() if ca_file is None else _opener(urllib.request.HTTPSHandler(context=client_context(ca_file)))
+    opener = _default_opener() if ca_file is None else _trusting(ca_file)
     try:
         with opener.open(request, timeout=timeout) as answer:
             text = answer.read().decode()

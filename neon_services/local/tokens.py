@@ -12,9 +12,9 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from neon_services.ground.auth import Scope, sign_token
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.ids import TenantId
+from neon_services.ground.signing import Scope, sign_token
 from neon_services.local.processes import give_to_services, make_directory, write_private
 
 

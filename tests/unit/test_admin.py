@@ -2,6 +2,8 @@
 
 import argparse
 import json
+import subprocess
+import sys
 from typing import get_args
 
 import pytest
@@ -15,6 +17,12 @@ from neon_services.control_plane.state.people import ProjectRole
 from neon_services.ground.errors import ConfigError
 from neon_services.protocols import shared_options
 from neon_services.protocols.safekeeper_messages import TermLsn
+
+
+def test_the_start_loads_no_library_that_only_services_or_transfers_need():
+    script = "import sys, neon_services.admin.main; print(*sys.modules)"
+    loaded = set(subprocess.check_output([sys.executable, "-c", script], text=True).split())
+    assert not loaded & {"aiohttp", "asyncio", "botocore", "crc32c", "jwt", "numpy", "prometheus_client", "psycopg"}
 
 
 def copy(history, flush, commit):

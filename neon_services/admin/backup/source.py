@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 from neon_services.admin.backup.catalog import Base
 from neon_services.admin.client import Client, RequestFailed
 from neon_services.admin.cluster import Node, Tenant, Timeline, ask_all
-from neon_services.ground.auth import Scope
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
+from neon_services.ground.signing import Scope
 from neon_services.protocols.node_status import PAGESERVER, SAFEKEEPER
 from neon_services.wal.control_data import ControlFile
 

@@ -18,11 +18,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from neon_services.control_plane.nodes import agent_schema
 from neon_services.control_plane.state.model import Project, Safekeeper
-from neon_services.ground.auth import Scope, sign_token
 from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import read_at_most
 from neon_services.ground.net import Endpoint, keep_alive
+from neon_services.ground.signing import Scope, sign_token
 
 _TOKEN_LIFE_S = 3600.0
 _CONNECT_TIMEOUT_S = 5.0
