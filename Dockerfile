@@ -50,6 +50,8 @@ RUN mkdir /docker-entrypoint-initdb.d && mkdir -m 777 /etc/neon-local \
 # With PGHOST and PGPASSFILE, psql and pg_isready work in the container without further arguments.
 ENV PATH=/opt/neon/bin:/usr/lib/postgresql/17/bin:/usr/local/bin:/usr/sbin:/usr/bin NEON_LIB_DIR=/opt/neon/libraries \
     LANG=en_US.utf8 PG_MAJOR=17 PGDATA=/var/lib/postgresql/data PGHOST=127.0.0.1 PGPASSFILE=/etc/neon-local/pgpass
+# The first start then needs no initdb. Each project still gets a system identifier and a nonce of its own.
+RUN python -m neon_services.pageserver.tenants.bootstrap /usr/lib/postgresql/17/bin 17
 EXPOSE 5432 4480
 HEALTHCHECK --interval=2s --timeout=10s --start-period=120s CMD ["pg_isready", "--quiet"]
 # The kernel drops a signal to the first process until that has a handler, which takes Python a moment.

@@ -160,6 +160,19 @@ def test_the_volume_of_an_earlier_image_opens_after_a_kill(shell, image):
     assert execute(f"{URL}?options=branch%3Dlater", "select count(*) from t") == [(10001,)]
 
 
+def test_each_container_has_its_own_secrets_and_identifiers():
+    files = ["api-key", "tokens/signing.pem", "tls/server.key", "control_plane/password.key"]
+    facts = "select system_identifier, current_setting('neon.tenant_id'), current_setting('neon.timeline_id'), rolpassword"
+    seen = []
+    for _ in range(2):
+        run()
+        wait_healthy()
+        seen += execute(URL, f"{facts} from pg_control_system(), pg_authid where rolname = 'postgres'")[0]
+        seen += [podman("exec", "db", "cat", f"/var/lib/postgresql/data/neon/{name}") for name in files]
+        podman("rm", "--force", "--time=0", "db")
+    assert len(set(seen)) == 16
+
+
 def test_it_stops_also_in_its_first_moment():
     run()
     podman("stop", "--time=120", "db")

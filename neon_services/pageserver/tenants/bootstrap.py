@@ -6,21 +6,26 @@ directory itself is kept as ``initdb.tar.zst`` in remote storage, from which the
 """
 
 import asyncio
+import hashlib
 import logging
 import os
 import pwd
 import shutil
 import struct
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
 
+from neon_services import __version__
 from neon_services.ground.errors import ConfigError, CorruptionError, NeonError
 from neon_services.ground.ids import TenantId, TimelineId
+from neon_services.ground.libraries import lib_dir
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, align_lsn, format_lsn, segment_file_name, segment_number
 from neon_services.ground.postgres_majors import postgres_major
+from neon_services.ground.process import give_back_free_memory
 from neon_services.ground.remote_storage import RemoteStorage
 from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.import_datadir import import_data_directory
@@ -89,11 +94,45 @@ class Templates:
         Raises the errors of ``bootstrap_timeline``.
         """
         async with self._making:
-            files = (pg_bin_dir / "initdb", pg_bin_dir / "postgres", *_SYSTEM_FILES)
-            stamp = [time.time() // _TEMPLATE_LIFE_S, *(path.stat().st_ctime for path in files if path.exists())]
+            stamp = [time.time() // _TEMPLATE_LIFE_S, *(path.stat().st_ctime for path in _inputs(pg_bin_dir))]
             if pg_bin_dir not in self._made or self._made[pg_bin_dir][0] != stamp:
-                self._made[pg_bin_dir] = stamp, await _make_template(pg_bin_dir, pg_version, work_dir, with_image=True)
+                stored = await asyncio.to_thread(_read_stored, pg_bin_dir, pg_version)
+                template = stored or await _make_template(pg_bin_dir, pg_version, work_dir, with_image=True)
+                self._made[pg_bin_dir] = stamp, template
+                give_back_free_memory()
             return self._made[pg_bin_dir][1]
+
+
+def _inputs(pg_bin_dir: Path) -> list[Path]:
+    """Return the files that change when the result of initdb may change."""
+    return [path for path in (pg_bin_dir / "initdb", pg_bin_dir / "postgres", *_SYSTEM_FILES) if path.exists()]
+
+
+def _stored_path(pg_bin_dir: Path, pg_version: int) -> Path:
+    """Return the place of a template for this release and these packages.
+
+    The name depends on the files' contents, because the layers of a container image do not keep their times.
+    """
+    digest = hashlib.sha256(__version__.encode())
+    for path in _inputs(pg_bin_dir):
+        with path.open("rb") as file:
+            digest.update(hashlib.file_digest(file, "sha256").digest())
+    return lib_dir() / "initdb" / f"{pg_version}-{digest.hexdigest()[:32]}"
+
+
+def _read_stored(pg_bin_dir: Path, pg_version: int) -> Template | None:
+    if not (lib_dir() / "initdb").exists():
+        return None
+    path = _stored_path(pg_bin_dir, pg_version)
+    return Template.parse(path.read_bytes()) if path.exists() else None
+
+
+async def store_template(pg_bin_dir: Path, pg_version: int) -> None:
+    """Run initdb now, and keep its result beside the libraries, so that no pageserver of this installation needs to."""
+    template = await _make_template(pg_bin_dir, pg_version, Path(tempfile.gettempdir()), with_image=True)
+    path = _stored_path(pg_bin_dir, pg_version)
+    path.parent.mkdir(exist_ok=True)
+    path.write_bytes(template.to_bytes())
 
 
 async def _make_template(pg_bin_dir: Path, pg_version: int, work_dir: Path, *, with_image: bool) -> Template:
@@ -198,3 +237,7 @@ def _read_checkpoint_record(data: Path, lsn: Lsn) -> bytes:
             raise CorruptionError(f"there is no checkpoint record at {format_lsn(lsn)} in {path.name}")
         file.seek(lsn % WAL_SEGMENT_SIZE)
         return file.read(framing.record_end(lsn, length) - lsn)
+
+
+if __name__ == "__main__":  # the Dockerfile runs this with the directory of the programs, and the major version
+    asyncio.run(store_template(Path(sys.argv[1]), int(sys.argv[2])))

@@ -11,10 +11,12 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import zstandard
 
 from neon_services.ground.durable import replace_durably
+from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver import keys
@@ -68,6 +70,18 @@ class Template:
             values |= {(hi, lo): content[at : at + length] for hi, lo, at, length in np.column_stack(columns).tolist()}
         image = _take_relations(values, data.parent, control.checkpoint_lsn) if with_image else b""
         return cls(control, checkpoint_record, image, values, sizes, _frames(data, control))
+
+    def to_bytes(self) -> bytes:
+        """Return the template in a form that only the same release reads."""
+        return zstandard.ZstdCompressor(write_checksum=True).compress(msgspec.msgpack.encode(self))
+
+    @classmethod
+    def parse(cls, content: bytes) -> "Template":
+        """Read the result of ``to_bytes``. Raises CorruptionError."""
+        try:
+            return msgspec.msgpack.decode(zstandard.decompress(content), type=cls)
+        except (zstandard.ZstdError, msgspec.DecodeError) as error:
+            raise CorruptionError(f"the stored result of initdb is corrupt ({error}): install the libraries again") from None
 
     def new_control(self) -> ControlFile:
         """Return the control file with a new system identifier and nonce.

@@ -8,6 +8,7 @@ import sys
 import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -23,6 +24,7 @@ from neon_services.pageserver import keys
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.layers.remote_layout import initdb_key
 from neon_services.pageserver.page_service.server import PageService
+from neon_services.pageserver.tenants import bootstrap as bootstrapping
 from neon_services.pageserver.tenants.bootstrap import Templates, bootstrap_timeline
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols import pagestream, pgclient, pgwire
@@ -42,11 +44,18 @@ TENANT, TIMELINE = TenantId.generate(), TimelineId.generate()
 IDS = f"{TENANT} {TIMELINE}"
 
 
-async def test_timelines_of_one_template_are_whole_and_have_their_own_identity(tmp_path_factory, timeline: Timeline) -> None:
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_timelines_of_one_template_are_whole_and_have_their_own_identity(
+    tmp_path_factory, monkeypatch, timeline: Timeline, is_stored
+) -> None:
     base, templates, identities = tmp_path_factory.mktemp("template"), Templates(), set()
     give_to_postgres(base)
     base.chmod(0o755)
     engine = Engine(base)
+    if is_stored:
+        monkeypatch.setattr(bootstrapping, "lib_dir", lambda: base)
+        await bootstrapping.store_template(PG_BIN, PG_MAJOR)
+        monkeypatch.setattr(bootstrapping, "run_initdb", AsyncMock(side_effect=NeonError("initdb has run")))
 
     async def bootstrap(shard, timeline_id, pg_version, make):
         where = {"pg_bin_dir": PG_BIN, "work_dir": base / "work", "remote": engine.remote, "templates": templates}
@@ -71,6 +80,11 @@ async def test_timelines_of_one_template_are_whole_and_have_their_own_identity(t
             timeline.last_record_lsn
         )
     assert len(identities) == 4 and len(templates._made) == 1
+    if is_stored:
+        (base / "status").write_text("another locale was installed")
+        monkeypatch.setattr(bootstrapping, "_SYSTEM_FILES", (*bootstrapping._SYSTEM_FILES, base / "status"))
+        with pytest.raises(NeonError, match="initdb has run"):
+            await templates.get(PG_BIN, PG_MAJOR, base / "work")
     await engine.crash()
 
 
