@@ -60,8 +60,9 @@ class ProcessLauncher:
     """Processes of the agent's own user, without limits. The kernel asks them to stop when the agent dies."""
 
     def __init__(self) -> None:
+        """Fork the template, so call this before the event loop starts."""
         self._template = Template()
-        self._template.prepare()
+        self._template.prepare(forks=True)
 
     def computes_end(self) -> bool:
         """Return True, because these computes always end with the agent."""

@@ -33,7 +33,6 @@ log = logging.getLogger(__name__)
 
 _SOCKET_PATH_MAX = 107
 _ENDPOINT_BYTES = 256 << 20
-_LAUNCHERS: dict[str, type[Launcher]] = {"process": ProcessLauncher, "systemd": CgroupLauncher}
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -87,7 +86,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--launcher",
-        choices=sorted(_LAUNCHERS),
+        choices=["process", "systemd"],
         default="process",
         help="how computes are started; systemd gives each endpoint its own user and resource limits",
     )
@@ -126,7 +125,7 @@ def _settings(arguments: argparse.Namespace) -> HostSettings:
     )
 
 
-async def _serve(arguments: argparse.Namespace) -> int:
+async def _serve(arguments: argparse.Namespace, launcher: Launcher | None) -> int:
     host, port = parse_host_port(arguments.listen_http, what="--listen-http")
     settings, workdir = _settings(arguments), arguments.workdir.absolute()
     period_s = parse_duration_ms(arguments.ssl_cert_reload_period, what="--ssl-cert-reload-period") / 1000
@@ -137,7 +136,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     key_path = arguments.http_auth_public_key_path
     keys = None if key_path is None else KeyRing(key_path, "--http-auth-public-key-path")
     certificate = EndpointTls(arguments.tls_key.absolute(), arguments.tls_certificate.absolute()) if settings.tls else None
-    launcher = _LAUNCHERS[arguments.launcher]()
+    launcher = launcher or CgroupLauncher()
     agent = Agent(workdir, settings, launcher, certificate, arguments.first_port, arguments.max_running)
     await agent.start()
     REGISTRY.register(AgentCollector(agent))
@@ -169,7 +168,8 @@ def main(argv: list[str] | None = None) -> int:
     """Run the agent. The exit code is 0 after a stop signal, 2 for wrong options, and 1 for anything else."""
     arguments = make_parser().parse_args(argv)
     configure_logging(arguments.log_format)
-    return run_service(lambda: _serve(arguments))
+    launcher = ProcessLauncher() if arguments.launcher == "process" else None
+    return run_service(lambda: _serve(arguments, launcher))
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ from pathlib import Path
 from neon_services.compute_agent import log_files, sandbox
 from neon_services.compute_agent.processes import name_process
 from neon_services.compute_host import hangs
-from neon_services.compute_host.forking import become, close_descriptors
+from neon_services.compute_host.forking import become, close_descriptors, retitle
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import server_version_text
 from neon_services.ground.process import die_with_parent
@@ -58,26 +58,35 @@ class Template:
         self._socket: socket.socket | None = None
         self._lock = asyncio.Lock()
 
-    def _begin(self) -> socket.socket:
+    def _begin(self, *, forks: bool) -> socket.socket:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        command = [sys.executable, "-m", "neon_services.compute_agent.template"]
+        environment = {**os.environ, "OPENBLAS_NUM_THREADS": "1"}  # its few threads would have to be stopped at each fork
+        die_with_agent = die_with_parent(os.getpid(), "KILL")
+
+        def prepare() -> None:
+            die_with_agent()
+            if forks:
+                close_descriptors()  # one of them tells Popen that all is well
+                retitle(command)
+                become("template", main, [], environment)
+
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "neon_services.compute_agent.template"],
-                stdin=theirs.fileno(),
-                # its few threads would have to be stopped at each fork
-                env={**os.environ, "OPENBLAS_NUM_THREADS": "1"},
-                start_new_session=True,
-                preexec_fn=die_with_parent(os.getpid(), "KILL"),
+                command, stdin=theirs.fileno(), env=environment, start_new_session=True, preexec_fn=prepare
             )
         ours.setblocking(False)
         return ours
 
-    def prepare(self) -> None:
-        """Start the process, so that the next compute need not wait for it."""
+    def prepare(self, *, forks: bool = False) -> None:
+        """Start the process, so that the next compute need not wait for it.
+
+        With ``forks`` it shares the libraries of this process, which must have no event loop and no secret yet.
+        """
         if self._process is not None and self._process.poll() is not None:
             self.close()  # it was killed
         if self._socket is None:
-            self._socket = self._begin()
+            self._socket = self._begin(forks=forks)
 
     async def start(self, start: Start) -> int:
         """Start a compute_ctl, and return its pid. Raises NeonError."""

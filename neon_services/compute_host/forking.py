@@ -3,18 +3,27 @@
 Invariant: only a process with one thread and without an event loop forks this way, so the child finds nothing half done.
 """
 
+import ctypes
 import gc
 import os
 import signal
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import NoReturn
 
 
 def close_descriptors() -> None:
     """Close all descriptors of a forked child but the three standard ones."""
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+
+
+def retitle(words: Sequence[str]) -> None:
+    """Replace the command line that ``ps`` shows for a forked child, as far as the inherited one has room."""
+    begin, end = map(int, Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45:47])
+    if begin < end:  # a kernel may hide the addresses
+        ctypes.memmove(begin, os.fsencode("\0".join(words))[: end - begin - 1].ljust(end - begin, b"\0"), end - begin)
 
 
 def become(name: str, main: Callable[[], int], arguments: Sequence[str], environment: Mapping[str, str]) -> NoReturn:

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from neon_services.ground.auth import Scope
 from neon_services.ground.ids import TenantId, TimelineId
+from neon_services.ground.signing import Scope
 from neon_services.local import services
 from neon_services.local.processes import Process
 from neon_services.local.tokens import Tokens

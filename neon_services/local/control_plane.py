@@ -1,21 +1,28 @@
 """Control plane, compute agent and proxy as processes of one directory, and the calls that set them up."""
 
-import os
 import shlex
-import subprocess
 import urllib.error
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
 
-from neon_services.ground.auth import Scope
 from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import NeonError
+from neon_services.ground.signing import Scope
 from neon_services.local import services
 from neon_services.local.certificates import Authority
 from neon_services.local.cluster import Cluster
-from neon_services.local.processes import AS_USER, SCRIPTS, Process, give_to_services, make_directory, write_private
+from neon_services.local.processes import (
+    SCRIPTS,
+    Process,
+    Spawn,
+    execute,
+    give_to_services,
+    make_directory,
+    output_of,
+    write_private,
+)
 from neon_services.local.tokens import Tokens
 
 ZONE = "db.localhost"
@@ -80,18 +87,21 @@ class ControlPlane:
             write_private(directory / "server.key", key.decode())
             replace_durably(directory / "server.crt", certificate)  # last: it says that the others are there
 
-    def start(self, start: Callable[[Process], None] = Process.start, *, with_proxy: bool = True, key: str = "") -> None:
-        """Start the processes. ``key`` replaces the directory's API key. Raises ServiceFailed when one does not get ready."""
-        processes = [process for process in self._urls if with_proxy or process is not self.proxy]
-        for process in processes:
+    def start(self, start: Callable[[Process], None] = Process.start) -> None:
+        """Start the processes. Raises ServiceFailed when one does not get ready."""
+        for process in self._urls:
             start(process)
-        for process in processes:
+        for process in self._urls:
             self.wait_for(process)
+        self.find_key()
+
+    def find_key(self, key: str = "", spawn: Spawn = execute) -> None:
+        """Take the directory's API key, or make one. ``key`` replaces it."""
         path = self.base / "api-key"
         stored = path.read_text().strip() if path.exists() else ""
         self.key = key or stored
         if not self._is_key_known():  # it is new, or a user has revoked it
-            self.key = self._add_key(key)
+            self.key = self._add_key(key, spawn)
             if key:
                 self._revoke_earlier_keys(_LOCAL_KEY)
         if self.key != stored:
@@ -109,13 +119,13 @@ class ControlPlane:
                 raise
             return False
 
-    def _add_key(self, given: str) -> str:
+    def _add_key(self, given: str, spawn: Spawn) -> str:
         command = [str(SCRIPTS / "control_plane"), "api-key", "--name", _LOCAL_KEY, *(["--stdin"] if given else [])]
         command += ["--remote-storage", services.bucket_option(self.base)]
-        made = subprocess.run(command, input=given, capture_output=True, text=True, cwd="/", env=dict(os.environ), **AS_USER)
-        if made.returncode:
-            raise NeonError(f"could not create an API key: {made.stderr.strip()}")
-        return made.stdout.strip()
+        try:
+            return output_of(spawn, command, given)
+        except NeonError as error:
+            raise NeonError(f"could not create an API key: {error}") from None
 
     def _revoke_earlier_keys(self, name: str) -> None:
         for key_id in sorted(key["id"] for key in self.call("GET", "/api_keys") if key["name"] == name)[:-1]:

@@ -14,11 +14,11 @@ import msgspec
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.net import Endpoint as Address
-from neon_services.ground.process import die_with_parent
 from neon_services.local import services
 from neon_services.local.cluster import Cluster
 from neon_services.local.control_plane import ControlPlane, for_drivers
 from neon_services.local.default_project import READY, RECORD, DefaultProject
+from neon_services.local.fork_server import ForkServer
 from neon_services.local.postgres_env import PostgresEnv
 from neon_services.local.processes import Process, ServiceFailed, write_private
 from neon_services.local.state import PORTS, choose_ports, claim, read_state
@@ -41,7 +41,8 @@ class LocalCluster(Cluster):
         listen: str = services.HOST,
     ) -> None:
         """Read the state, or make a new one. Raises ConfigError."""
-        # More safekeepers on the container's one volume would protect nothing, and each needs 55 MB of memory.
+        self._forks = ForkServer(data)  # first, so that it imports meanwhile
+        # More safekeepers on the container's one volume would protect nothing, and each needs memory.
         self.state = read_state(data / "state.json", majors, safekeepers=3 if wanted is None else 1)
         if wanted is not None:  # applications rely on these
             self.state.ports |= {"proxy": wanted.port or PORTS["proxy"], "console": PORTS["console"]}
@@ -99,12 +100,7 @@ class LocalCluster(Cluster):
         print(f"starting the control plane, the storage broker, {safekeepers}, the pageserver and the proxy")
         for note in self._wanted.notes if self._wanted else ():
             print(f"note: {note}")
-        self.control.start(self._start, with_proxy=self._default is None, key=self._wanted.api_key if self._wanted else "")
-        self.control.register(self)
-        self._console_key = self.control.renew_console_key()
-        if self.state.created and not self.control.projects():  # by a version without a control plane
-            self.control.adopt(self)
-        self.start_services(self._start)
+        self._start_services()
         if refusal := self._wal_refusal():
             raise ConfigError(f"Postgres cannot start, because {refusal}: make room on the volume of {self.base}")
         self._wait_for_tenants()
@@ -119,6 +115,28 @@ class LocalCluster(Cluster):
                 f"Postgres has not started in time: see the logs in {self.base}. If safekeepers have lost their data, start "
                 f"again, and meanwhile run: neon-admin --data {shlex.quote(str(self.base))} recover"
             ) from error
+        self._forks.close()
+
+    def _start_services(self) -> None:
+        """Start the services side by side, and wait until all answer. The proxy of a default project is left for later."""
+        control = self.control
+        front = [control.process, control.agent, *[control.proxy] * (self._default is None)]
+        for process in (*front, self.broker, *(safekeeper.process for safekeeper in self.safekeepers)):
+            self._start(process)
+        self.write_pageserver_config()
+        if not self.state.created:
+            self._start(self.pageserver)
+        control.wait_for(control.process)
+        control.register(self)
+        control.find_key(self._wanted.api_key if self._wanted else "", self._forks.spawn)
+        self._console_key = control.renew_console_key()
+        if self.state.created:  # by a version without a control plane, whose tenant the pageserver would otherwise detach
+            if not control.projects():
+                control.adopt(self)
+            self._start(self.pageserver)
+        for process in front:
+            control.wait_for(process)
+        self.wait_services()
 
     def _wait_for_tenants(self) -> None:
         """Wait until the pageserver has attached its tenants.
@@ -151,7 +169,7 @@ class LocalCluster(Cluster):
         if process.log.exists():
             process.log.replace(process.log.with_suffix(".log.old"))
         self.started.append(process)
-        process.start(die_with_parent(os.getpid(), "KILL"))
+        process.start(self._forks.spawn)
 
     def wait(self) -> Process:
         """Wait until a service ends, and return it."""

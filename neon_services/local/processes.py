@@ -15,7 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from neon_services.ground import cores
 from neon_services.ground.durable import sync_directory
@@ -45,6 +45,59 @@ AS_USER: dict[str, Any] = {"user": USER, "group": USER, "extra_groups": []} if o
 _MARK = "NEON_LOCAL_DIRECTORY"
 
 
+class Child(Protocol):
+    """What is used of ``subprocess.Popen``."""
+
+    pid: int
+
+    def poll(self) -> int | None: ...
+    def wait(self, timeout: float | None = None) -> int: ...
+    def send_signal(self, sig: int) -> None: ...
+
+
+#: Starts a program in a directory, with an environment and with the descriptors of its input, output and errors.
+Spawn = Callable[[list[str], Path, dict[str, str], tuple[int, int, int]], Child]
+
+
+def execute(
+    argv: list[str],
+    directory: Path,
+    environment: dict[str, str],
+    files: tuple[int, int, int],
+    prepare: Callable[[], None] | None = None,
+) -> Child:
+    """Execute a program as the user of the services. ``prepare`` runs in the child before the program does."""
+    stdin, stdout, stderr = files
+    return subprocess.Popen(
+        argv,
+        cwd=directory,
+        env=environment,
+        stdin=stdin,
+        stdout=stdout,
+        stderr=stderr,
+        start_new_session=True,  # a terminal's Ctrl-C is not for it
+        preexec_fn=prepare,
+        **AS_USER,
+    )
+
+
+def output_of(spawn: Spawn, argv: list[str], given: str) -> str:
+    """Run a program whose input and output each fit into a pipe. Raises NeonError with its errors."""
+    (stdin, for_stdin), (of_stdout, stdout), (of_stderr, stderr) = os.pipe(), os.pipe(), os.pipe()
+    with open(for_stdin, "w") as writer:
+        writer.write(given)
+    with open(of_stdout) as output, open(of_stderr) as errors:
+        try:
+            child = spawn(argv, Path("/"), dict(os.environ), (stdin, stdout, stderr))
+        finally:
+            for descriptor in (stdin, stdout, stderr):
+                os.close(descriptor)
+        complaint = errors.read().strip()
+        if child.wait():
+            raise NeonError(complaint)
+        return output.read().strip()
+
+
 class Process:
     """One service process with its log file."""
 
@@ -61,24 +114,14 @@ class Process:
             _MARK: str(directory.parent),
             **(environment or {}),
         }
-        self.popen: subprocess.Popen[bytes] | None = None
+        self.popen: Child | None = None
 
-    def start(self, prepare: Callable[[], None] | None = None) -> None:
-        """Start the process; its output is appended to the log. ``prepare`` runs in it before the program does."""
+    def start(self, spawn: Spawn = execute) -> None:
+        """Start the process; its output is appended to the log."""
         assert self.popen is None or self.popen.poll() is not None, f"{self.name} is already running"
         make_directory(self.directory)
-        with self.log.open("ab") as log:
-            self.popen = subprocess.Popen(
-                self.argv,
-                cwd=self.directory,
-                env=self.environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,  # a terminal's Ctrl-C is not for it
-                preexec_fn=prepare,
-                **AS_USER,
-            )
+        with self.log.open("ab") as log, open(os.devnull) as nothing:
+            self.popen = spawn(self.argv, self.directory, self.environment, (nothing.fileno(), log.fileno(), log.fileno()))
 
     @property
     def running(self) -> bool:
@@ -94,14 +137,14 @@ class Process:
         """Kill the process with SIGKILL, and reap it."""
         if self.running:
             assert self.popen is not None
-            self.popen.kill()
+            self.popen.send_signal(signal.SIGKILL)
             self.popen.wait(10)
 
     def stop(self, timeout: float = 30.0) -> int:
         """Send SIGTERM, wait, and return the exit code."""
         assert self.popen is not None
         if self.running:
-            self.popen.terminate()
+            self.popen.send_signal(signal.SIGTERM)
         return self.popen.wait(timeout)
 
     def tail(self, lines: int = 60) -> str:

@@ -43,9 +43,9 @@ def run(*argv):
 
 
 class _RootProcess(Process):
-    def start(self, prepare=None):
+    def start(self, *arguments):
         with patch("neon_services.local.processes.AS_USER", {}):
-            super().start(prepare)
+            super().start(*arguments)
 
 
 class Host:

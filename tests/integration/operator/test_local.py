@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -146,6 +147,18 @@ def test_an_extension_stays_enabled_and_a_typo_changes_nothing(local):
         ["sh", "-c", documented("make local EXTENSIONS") + " -n MAKE=:"], cwd=REPOSITORY, text=True
     )
     assert "--extension=rum" in command
+
+
+def test_forked_services_have_only_their_own_metrics_and_environment(local, monkeypatch):
+    monkeypatch.setenv("OF_THE_CALLER", "a secret")
+    local.start()
+    pids = find_marked(local.data)
+    assert not titled(pids, b"fork_server"), "it has ended, and each service shows its own command line"
+    assert not [pid for pid in titled(pids, b"/bin/") if b"OF_THE_CALLER" in Path(f"/proc/{pid}/environ").read_bytes()]
+    port = json.loads((local.data / "state.json").read_text())["ports"]["proxy http"]
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:{port}/metrics") as answer:
+        families = set(re.findall(r"^# TYPE ([a-z]+)_", answer.read().decode(), re.MULTILINE))
+    assert families <= {"neon", "process", "proxy", "python", "tls"} and "proxy" in families
 
 
 def test_a_service_that_dies_is_named_and_the_rest_stopped(local: Local) -> None:
