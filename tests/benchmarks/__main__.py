@@ -17,6 +17,7 @@ _RUN = {
     "workloads": "",
     "proxy": "--scale 5 --seconds 2 --pairs 3",
     "sessions": "",
+    "interfaces": "",
     "pooler": "--clients 1000 --seconds 10",
     "sustained_ingest": "--scale 10 --seconds 5 --times 1",
     "record_kinds": "",

@@ -1,4 +1,8 @@
-"""The container's size, start, stop and memory: ``python -m tests.container tests.benchmarks.bench_container``."""
+"""The container's size, start, stop and memory: ``python -m tests.container tests.benchmarks.bench_container``.
+
+The baseline is the same image's Postgres, started as the postgres image does it: initdb, a start for the initial scripts, and a
+second start. The two take turns.
+"""
 
 import statistics
 import subprocess
@@ -11,6 +15,11 @@ from tests.support.local_support import execute
 
 URL = "postgresql://postgres:secret@127.0.0.1:5432/postgres"
 RUNS, IDLE_S = 3, 30
+OPTIONS = "--detach", "--name=bench", "--env=POSTGRES_PASSWORD=secret", "--publish=127.0.0.1:5432:5432"
+STOCK = (
+    "export PGDATA=$PGDATA/stock; initdb --pwfile=<(echo secret) && echo 'host all all all scram-sha-256' >>$PGDATA/pg_hba.conf"
+    """ && pg_ctl start -o "-c listen_addresses=''" && pg_ctl stop && exec postgres -c listen_addresses='*'"""
+)
 
 
 def podman(*arguments):
@@ -33,9 +42,11 @@ def memory_mb(field):
 
 
 def one_run(*, idles):
-    options = "--detach", "--name=bench", "--env=POSTGRES_PASSWORD=secret", "--publish=127.0.0.1:5432:5432"
     try:
-        figures = {"first start, s": seconds_to_first_row("run", *options, "neon-local")}
+        stock_s = seconds_to_first_row("run", *OPTIONS, "--user=postgres", "neon-local", "bash", "-c", STOCK)
+        podman("rm", "--force", "--time=0", "bench")
+        first_s = seconds_to_first_row("run", *OPTIONS, "neon-local")
+        figures = {"first start, s": first_s, "that of stock Postgres, s": stock_s, "their ratio": first_s / stock_s}
         if idles:
             time.sleep(IDLE_S)
             figures |= {"idle, proportional set size, MB": memory_mb("Pss"), "of it anonymous, MB": memory_mb("Pss_Anon")}
