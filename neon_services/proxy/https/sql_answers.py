@@ -38,7 +38,7 @@ def _rows(result: Result, *, raw: bool, arrays: bool) -> Iterator[Part]:
         raise ValueError(f"a row with JSON or arrays has more than {SMALL_BYTES} bytes")
     parsed = [(number, oid) for number, oid in enumerate(oids) if not kinds[number]]
     for text in _plain_rows(result, [kind or data_rows.AS_STRING for kind in kinds], arrays=True):
-        rows = json.loads(b"[%b]" % text)
+        rows = json.loads(b"[" + text + b"]")
         for number, oid in parsed:
             for row in rows:
                 row[number] = to_json(row[number], oid)
