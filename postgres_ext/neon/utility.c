@@ -49,6 +49,19 @@ check_createdb(const CreatedbStmt *statement)
 	}
 }
 
+/*
+ * The copy of the template goes through the WAL, of which the bucket keeps every byte
+ * for the retention period.  Test suites create a database for each test.
+ */
+static void
+compress_createdb(void)
+{
+#ifdef USE_ZSTD
+	if (wal_compression == WAL_COMPRESSION_NONE)
+		set_config_option("wal_compression", "zstd", PGC_SUSET, PGC_S_SESSION, GUC_ACTION_LOCAL, true, 0, false);
+#endif
+}
+
 static void
 check_alterdb(const AlterDatabaseStmt *statement)
 {
@@ -178,7 +191,10 @@ neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree,
 	neon_check_schema_name(statement);
 	neon_check_foreign_options(statement);
 	if (IsA(statement, CreatedbStmt))
+	{
 		check_createdb((CreatedbStmt *) statement);
+		compress_createdb();
+	}
 	else if (IsA(statement, AlterDatabaseStmt))
 		check_alterdb((AlterDatabaseStmt *) statement);
 	else if (IsA(statement, DropdbStmt))

@@ -241,3 +241,22 @@ def test_commits_wait_for_the_quorum_and_resume(cluster: Cluster) -> None:
     assert not answer.is_alive(), "the commit did not resume by itself"
     assert compute.query("select * from t") == [(1,)]
     end(compute)
+
+
+def test_the_wal_of_a_new_database_is_compressed_and_the_pageserver_can_read_it(cluster: Cluster) -> None:
+    compute = branch(cluster, "copies")
+    compute.start()
+    functions = "select md5(string_agg(p::text, '' order by oid)) from pg_proc p"
+    with compute.connect() as session:
+        ((before,),) = session.execute("select pg_current_wal_insert_lsn()::text").fetchall()
+        session.execute("create database copy")
+        share = (
+            "select (pg_current_wal_insert_lsn() - %s::pg_lsn) / pg_database_size('copy'), current_setting('wal_compression')"
+        )
+        ((written, setting),) = session.execute(share, [before]).fetchall()
+        assert written < 0.3 and setting == "off"
+    end(compute)
+    compute.start()
+    with compute.connect(dbname="copy") as copy:
+        assert copy.execute(functions).fetchall() == compute.query(functions)
+    end(compute)
