@@ -27,6 +27,8 @@ from neon_services.wal.record_kinds import (
 from neon_services.wal.records import WalBatch
 
 _MESSAGE_HEADER = 24
+#: Stands for any table without rows. Most batches are small and lack most kinds, and each numpy call costs microseconds.
+NO_ROWS = np.empty(0, [("lsn", "<u8")])
 
 
 def table(**columns: np.ndarray) -> np.ndarray:
@@ -83,12 +85,16 @@ class _Cursors:
 
     def skip_list(self, item_size: int, present: BoolArray | None = None) -> tuple[I64Array, I64Array]:
         """Move over a count and so many items. Return the counts and the positions of the first items."""
+        if present is not None and not present.any():
+            return np.zeros(len(present), np.int64), self.at
         counts = self.read("<u4", present).astype(np.int64)
         return counts, self.skip(counts * item_size)
 
     def items(self, item_size: int, present: BoolArray | None = None) -> tuple[I64Array, I64Array, I64Array]:
         """Move over a list. Return each item's record, its number in the list, and its position."""
         counts, first = self.skip_list(item_size, present)
+        if not counts.any():
+            return counts[:0], counts[:0], counts[:0]
         owner = np.repeat(np.arange(len(counts)), counts)
         number = np.arange(len(owner)) - (np.cumsum(counts) - counts)[owner]
         return owner, number, first[owner] + number * item_size
@@ -146,7 +152,9 @@ class Multixacts(NamedTuple):
 
 def multixacts(batch: WalBatch, pg_major: int) -> Multixacts:
     """Parse the XLOG_MULTIXACT_CREATE_ID records. Offsets wrap around."""
-    cursors = _Cursors(batch, are_of_kind(batch.records, MULTIXACT, MULTIXACT_CREATE), pg_major)
+    if not (chosen := are_of_kind(batch.records, MULTIXACT, MULTIXACT_CREATE)).any():
+        return Multixacts(NO_ROWS, NO_ROWS)
+    cursors = _Cursors(batch, chosen, pg_major)
     multixact, offset = cursors.read("<u4"), cursors.read("<u4")
     owner, number, at = cursors.items(8)
     end = offset + np.bincount(owner, minlength=len(offset)).astype(np.uint32)
@@ -159,11 +167,14 @@ def multixacts(batch: WalBatch, pg_major: int) -> Multixacts:
 
 def standby_entries(batch: WalBatch, pg_major: int) -> np.ndarray:
     """Return the exclusive locks and the assigned subtransactions, with the columns of ``open_transactions.ENTRY``."""
-    cursors = _Cursors(batch, are_of_kind(batch.records, STANDBY, STANDBY_LOCK), pg_major)
+    are_locks, assign = are_of_kind(batch.records, STANDBY, STANDBY_LOCK), are_of_kind(batch.records, XACT, xact.ASSIGNMENT)
+    if not (are_locks | assign).any():
+        return NO_ROWS
+    cursors = _Cursors(batch, are_locks, pg_major)
     owner, _, at = cursors.items(12)
     xid, database, relation = (cursors.peek(at + field, "<u4") for field in (0, 4, 8))
     locks = table(lsn=cursors.lsn[owner], xid=xid, number=database, relation=relation)
-    cursors = _Cursors(batch, are_of_kind(batch.records, XACT, xact.ASSIGNMENT), pg_major)
+    cursors = _Cursors(batch, assign, pg_major)
     top = cursors.read("<u4")
     owner, _, at = cursors.items(4)
     no_relation = np.zeros(len(at), "<u4")
@@ -173,5 +184,6 @@ def standby_entries(batch: WalBatch, pg_major: int) -> np.ndarray:
 def are_messages_of_sessions(batch: WalBatch, pg_major: int) -> BoolArray:
     """Logical messages that name a database. Only those without one can be our library's (aux_files.py)."""
     chosen = (batch.records["rmid"] == LOGICAL_MESSAGE) & (batch.records["main_len"] >= _MESSAGE_HEADER)
-    chosen[chosen] = _Cursors(batch, chosen, pg_major).read("<u4") != 0
+    if chosen.any():
+        chosen[chosen] = _Cursors(batch, chosen, pg_major).read("<u4") != 0
     return chosen

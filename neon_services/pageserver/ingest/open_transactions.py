@@ -58,9 +58,9 @@ class OpenTransactionsTip:
 
     def update(self, rows: RowBuilder, entries: np.ndarray, ended: np.ndarray) -> None:
         """Add entries, and remove those of transactions that end. Both are tables in WAL order, of the same stretch of WAL."""
-        if not len(entries) and not (self._slots and len(ended)):
+        if not len(entries) and not (self._slots and np.isin(self._owners(), ended["xid"]).any()):
             return
-        entries = self._unknown(entries)
+        entries = self._unknown(entries) if len(entries) else _NO_ENTRIES
         entries = entries.compress(entries["lsn"] < _end_lsns(entries["xid"], ended))
         entries = entries.take(np.argsort(entries["xid"], kind="stable"))
         owners = run_starts(entries["xid"])

@@ -10,7 +10,7 @@ from neon_services.pageserver.ingest.checkpoint_state import MULTIXACT, MULTIXAC
 from neon_services.pageserver.layers.values import IndexArray, U32Array, U64Array
 from neon_services.wal import record_columns, xact
 from neon_services.wal.raw_record import Record
-from neon_services.wal.record_columns import merged, table
+from neon_services.wal.record_columns import NO_ROWS, merged, table
 from neon_services.wal.record_kinds import (
     XACT,
     are_about_more_than_pages,
@@ -33,6 +33,8 @@ class Pending:
 
     def take(self, lsn: int) -> np.ndarray:
         """Remove and return the rows up to an LSN."""
+        if not len(self.rows):
+            return self.rows
         count = self._lsns.searchsorted(np.uint64(lsn), "right")
         taken, self.rows, self._lsns = self.rows[:count], self.rows[count:], self._lsns[count:]
         return taken
@@ -62,17 +64,18 @@ class SortedBatch:
         self.slru_changes = {
             keys.CLOG: Pending(ends.xids),
             keys.COMMIT_TS: Pending(ends.xids),  # the aborts are left out if the server turns out to keep timestamps
-            keys.MULTIXACT_OFFSETS: Pending(_offsets(created)),
+            keys.MULTIXACT_OFFSETS: Pending(_offsets(created) if len(created) else NO_ROWS),
             keys.MULTIXACT_MEMBERS: Pending(members),
         }
-        named = ((batch.records["end_lsn"], batch.records["xid"]), *((t["lsn"], t["xid"]) for t in (ends.xids, members)))
-        self.counters = Pending(
-            merged(
-                *(_new_xids(lsn, xids) for lsn, xids in (*named, prepared_subxids)),
+        named = [(batch.records["end_lsn"], batch.records["xid"]), (ends.xids["lsn"], ends.xids["xid"]), prepared_subxids]
+        counters = [NO_ROWS, *(_new_xids(lsn, xids) for lsn, xids in named if len(xids))]
+        if len(created):
+            counters += [
+                _new_xids(members["lsn"], members["xid"]),
                 _counter(MULTIXACT, created["lsn"], _following(created["multixact"])),
                 _counter(MULTIXACT_OFFSET, created["lsn"], created["end"]),
-            )
-        )
+            ]
+        self.counters = Pending(merged(*counters))
 
 
 def _prepares(batch: WalBatch, pg_major: int, dtype: np.dtype) -> tuple[tuple[U64Array, U32Array], np.ndarray]:
