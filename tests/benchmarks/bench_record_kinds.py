@@ -2,8 +2,9 @@
 
 Run as root: ``python -m tests.benchmarks.bench_record_kinds [--seconds 2] [WORD ...]``
 
-One session repeats the cheapest SQL that writes the record, in a loop on the server where Postgres allows that. The time of the
-pageserver covers ingest and the flush to a layer file. A ratio above 1 means that one session can outrun the pageserver.
+One session repeats the cheapest SQL that writes the record, in a loop on the server where Postgres allows that. Postgres's time
+is that of the backend and the checkpointer. The second ratio adds the pageserver's flush to a layer file, which mostly runs on
+other threads. Neither includes compaction.
 The kinds follow the resource managers in Postgres's ``rmgrlist.h``. Those that only an operator writes have no row:
 tablespaces, changed settings, backups, restore points and WAL switches.
 """
@@ -13,7 +14,7 @@ import contextlib
 import time
 from dataclasses import dataclass
 
-from tests.benchmarks.pageserver_work import checkpoint, pageserver_cpu_s, processor_s
+from tests.benchmarks.pageserver_work import checkpoint, pageserver_cpu_s, processor_s, wait_for_ingest
 from tests.benchmarks.table import row
 from tests.support.cluster import Compute, temporary_cluster
 
@@ -100,23 +101,27 @@ SERVERS = [
 ]
 
 
-def measure(compute: Compute, kind: Kind, seconds: float) -> tuple[float, float]:
-    """Return the CPU seconds of the pageserver and of the backend."""
+def measure(compute: Compute, kind: Kind, seconds: float) -> tuple[float, float, float]:
+    """Return the CPU seconds of the pageserver's ingest, of its ingest and flush, and of Postgres."""
     with contextlib.ExitStack() as stack:
         for _ in range(kind.holders):
             stack.enter_context(compute.connect()).execute(HOLD_SHARE)
         session = stack.enter_context(compute.connect())
         session.execute(f"set synchronous_commit = off; {kind.before}")
+        ((checkpointer,),) = compute.query("select pid from pg_stat_activity where backend_type = 'checkpointer'")
+        writers = (session.info.backend_pid, checkpointer)
         checkpoint(compute, "compact=true")
-        ours, backend = pageserver_cpu_s(compute.cluster), processor_s(session.info.backend_pid)
+        ours, postgres = pageserver_cpu_s(compute.cluster), sum(map(processor_s, writers))
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             for statement in kind.statements:
                 session.execute(statement, prepare=False)
-        backend = processor_s(session.info.backend_pid) - backend
+        postgres = sum(map(processor_s, writers)) - postgres
         compute.query("update counters set n = 0 where id = 1")  # a synchronous commit flushes all WAL before it
+        wait_for_ingest(compute)
+        ingest = pageserver_cpu_s(compute.cluster) - ours
         checkpoint(compute, "compact=false")
-        return pageserver_cpu_s(compute.cluster) - ours, backend
+        return ingest, pageserver_cpu_s(compute.cluster) - ours, postgres
 
 
 def main() -> None:
@@ -129,12 +134,16 @@ def main() -> None:
         if not (names := [name for name in named if any(word in name for word in options.words)]):
             continue
         with temporary_cluster("neon-bench-", safekeepers=1) as cluster:
+            # a flush during a workload would count as its ingest
+            cluster.ask_pageserver(
+                "PATCH", "/v1/tenant/config", {"tenant_id": str(cluster.tenant), "checkpoint_distance": 1 << 30}
+            )
             compute = cluster.make_compute(**SETTINGS, **settings)
             compute.start()
             compute.query(SCHEMA)
             for name in names:
-                ours, backend = measure(compute, named[name], options.seconds)
-                row(name, f"{ours / max(backend, 0.01):.2f}  ({ours:.2f} / {backend:.2f} s)", "< 1")
+                ingest, flushed, postgres = measure(compute, named[name], options.seconds)
+                row(name, f"{ingest / postgres:.2f}  (with the flush {flushed / postgres:.2f}; of {postgres:.2f} s)", "< 1")
 
 
 if __name__ == "__main__":
