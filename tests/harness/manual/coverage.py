@@ -47,6 +47,7 @@ NOT_RUN = {
     "make bench": "it runs benchmarks",
     "sudo make ceilings": "it runs a benchmark",
     "make scale": "it runs benchmarks",
+    "make versus": "it runs a benchmark",
     "make soak": "the shard `simulation` runs six days of its four weeks",
 }
 #: A benchmark proves nothing by running, and needs a quiet machine. test_docs.py only imports it.
