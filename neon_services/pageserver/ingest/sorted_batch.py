@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from neon_services.ground.lsn import Lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.blocks import group_refs
 from neon_services.pageserver.ingest.checkpoint_state import MULTIXACT, MULTIXACT_OFFSET, XID
@@ -31,7 +32,7 @@ class Pending:
         self.rows = rows
         self._lsns = np.ascontiguousarray(rows["lsn"])
 
-    def take(self, lsn: int) -> np.ndarray:
+    def take(self, lsn: Lsn) -> np.ndarray:
         """Remove and return the rows up to an LSN."""
         if not len(self.rows):
             return self.rows

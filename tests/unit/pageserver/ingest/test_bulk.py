@@ -32,7 +32,6 @@ from neon_services.wal.record_kinds import (
 )
 from simulation.page_search import search_timeline
 from tests.support import functional_records as one
-from tests.unit.pageserver.ingest.test_records import settings, xact_main
 from tests.unit.pageserver.ingest.wal_builder import (
     ABORT,
     ABORT_PREPARED,
@@ -45,7 +44,9 @@ from tests.unit.pageserver.ingest.wal_builder import (
     checkpoint,
     empty_timeline,
     ingest_all,
+    settings,
     state_file,
+    xact_main,
 )
 
 MASK = 0xFFFF_FFFF

@@ -19,7 +19,17 @@ from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols.aux_files import decode_aux_files, encode_aux_file
 from neon_services.wal.xact import parse_xact, record_origin
 from simulation.page_search import search_timeline
-from tests.unit.pageserver.ingest.wal_builder import FIRST_XID, START, Wal, empty_timeline, ingest_all, make_checkpoint, page
+from tests.unit.pageserver.ingest.wal_builder import (
+    FIRST_XID,
+    START,
+    Wal,
+    empty_timeline,
+    ingest_all,
+    make_checkpoint,
+    page,
+    settings,
+    xact_main,
+)
 
 COMMIT, PREPARE, ABORT, COMMIT_PREPARED, ABORT_PREPARED = 0x00, 0x10, 0x20, 0x30, 0x40
 HAS_INFO = 0x80
@@ -34,28 +44,10 @@ async def checkpoint(timeline: Timeline, lsn: int) -> CheckpointState:
     return CheckpointState(await timeline.get(*keys.CHECKPOINT, lsn))
 
 
-def settings(*, track_commit_timestamp: bool) -> bytes:
-    """XLOG_PARAMETER_CHANGE."""
-    return struct.pack("<6i??", 100, 8, 10, 0, 64, 2, False, track_commit_timestamp)
-
-
 async def commit_ts(timeline: Timeline, xid: int, lsn: int) -> tuple[int, int]:
     """The commit timestamp and the replication origin."""
     content = await timeline.get(*keys.slru_page(keys.COMMIT_TS, xid // 819), lsn)
     return struct.unpack_from("<qH", content, xid % 819 * 10)
-
-
-def xact_main(major: int, *, commit: bool = True) -> bytes:
-    """A record with everything in it."""
-    main = struct.pack("<qI", 77, 0x1FF if commit else 0x1F7)
-    main += struct.pack("<II", 5, 1663)  # database
-    main += struct.pack("<III", 2, 11, 12)  # subtransactions
-    main += struct.pack("<IIII", 1, 1663, 5, 99)  # relations
-    main += struct.pack("<I", 1) + bytes(16 if major >= 18 else 12)  # dropped statistics
-    if commit:
-        main += struct.pack("<I", 2) + bytes(32)  # invalidations
-    main += struct.pack("<I", 4242) + b"a gid\0"
-    return main + struct.pack("<Qq", 0xABC, 88)  # origin, unaligned
 
 
 @pytest.mark.parametrize("major", [15, 17, 18])

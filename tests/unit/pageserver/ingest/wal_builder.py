@@ -130,3 +130,21 @@ def state_file(xid, subxids=(), origin_lsn=0):
     gid = b"a gid\0"
     header = struct.pack("<IIIIqI6i?xHQq", 0, 0, xid, 5, 0, 10, len(subxids), 0, 0, 0, 0, 0, False, len(gid), origin_lsn, 0)
     return header + gid.ljust(8, b"\0") + struct.pack(f"<{len(subxids)}I", *subxids)
+
+
+def settings(*, track_commit_timestamp: bool) -> bytes:
+    """XLOG_PARAMETER_CHANGE."""
+    return struct.pack("<6i??", 100, 8, 10, 0, 64, 2, False, track_commit_timestamp)
+
+
+def xact_main(major: int, *, commit: bool = True) -> bytes:
+    """A record with everything in it."""
+    main = struct.pack("<qI", 77, 0x1FF if commit else 0x1F7)
+    main += struct.pack("<II", 5, 1663)  # database
+    main += struct.pack("<III", 2, 11, 12)  # subtransactions
+    main += struct.pack("<IIII", 1, 1663, 5, 99)  # relations
+    main += struct.pack("<I", 1) + bytes(16 if major >= 18 else 12)  # dropped statistics
+    if commit:
+        main += struct.pack("<I", 2) + bytes(32)  # invalidations
+    main += struct.pack("<I", 4242) + b"a gid\0"
+    return main + struct.pack("<Qq", 0xABC, 88)  # origin, unaligned
