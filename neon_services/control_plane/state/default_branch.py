@@ -4,12 +4,14 @@ Invariant: the new default branch is told to start the jobs only when no other b
 """
 
 from neon_services.control_plane.state.history import former_timelines
-from neon_services.control_plane.state.model import Branch, Handover, Project
+from neon_services.control_plane.state.model import Branch, Handover, Project, Refused
 
 
 def set_default(project: Project, branch_id: str) -> dict[str, Handover]:
-    """Make a branch of a draft the default one, and return the new handovers by branch."""
+    """Make a branch of a draft the default one, and return the new handovers by branch. Raises Refused."""
     acting = [i for i, branch in project.branches.items() if project.acts(branch)]
+    if any(project.branches[i].protected for i in acting) and not project.branches[branch_id].protected:
+        raise Refused(422, "the users of this branch would get the foreign servers of a protected branch: protect it first")
     for other_id, other in project.branches.items():
         other.default = other_id == branch_id
     # A source that is being followed runs the jobs, and so may a compute that takes no orders from here.
