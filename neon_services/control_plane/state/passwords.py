@@ -93,7 +93,7 @@ def take_over(
         branch.roles = {name: role for name, role in passwords.items() if role.password or name in due}
     elif branch.takeover is not None:
         takeover.verifiers, takeover.other_verifiers = branch.takeover.verifiers, branch.takeover.other_verifiers
-    branch.takeover, branch.handover = takeover, None  # the arrival decides anew whether the branch acts
+    branch.takeover, branch.handover = takeover, None  # the arrival decides again whether the branch acts
     return takeover
 
 
