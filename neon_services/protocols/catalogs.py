@@ -85,6 +85,7 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     verifiers: dict[str, str] | None = None
     arrival: Arrival = "import"
     own_timelines: list[str] = []  #: data that were taken over on one of these are no copy, because the branch had them before
+    other_timelines: list[str] = []  #: a branch that begins to act leaves the jobs and servers of these to their branches
     until: int = 0  #: the expiry of a personal login, which acts as the role ``owner``
 
 

@@ -109,7 +109,9 @@ class CatalogChanges:
         if change.id < self._ledger.last_handover:  # its request has arrived late, after that of a newer change
             return self._ledger
         ledger = replace(self._ledger, last_handover=change.id)
-        return await (outside.take_all_back(ledger) if change.action == "start_acting" else outside.give_up(ledger))
+        if change.action == "stop_acting":
+            return await outside.give_up(ledger)
+        return await outside.take_all_back(ledger, change.other_timelines)
 
     async def _apply_one(self, session: Session, change: Change, numbers: list[int]) -> None:
         try:

@@ -6,12 +6,11 @@ them, so they are encrypted with a key from the compute's specification.
 """
 
 import logging
-from collections.abc import Collection
+from collections.abc import Callable
 
 import msgspec
 from cryptography.fernet import Fernet, InvalidToken
 
-from neon_services.compute.catalog.ledger import is_among
 from neon_services.compute.postgres_conf import SUPERUSER
 from neon_services.compute.sessions import Session
 
@@ -80,14 +79,14 @@ async def disconnect(session: Session, key: str, earlier: str, timeline: str) ->
     return names, Fernet(key).encrypt(msgspec.json.encode(cuts)).decode() if key and cuts else ""
 
 
-async def reconnect(session: Session, key: str, encrypted: str, timelines: Collection[str]) -> None:
-    """Restore the options that one of the timelines had, and that nobody has changed since ``disconnect``.
+async def reconnect(session: Session, key: str, encrypted: str, is_wanted: Callable[[str], bool]) -> None:
+    """Restore the options that a wanted timeline had, and that nobody has changed since ``disconnect``.
 
     A server that was pointed elsewhere does not get its passwords back, because it would send them there.
     """
     present = await _read_options(session)
     for server, cut in _decrypt(key, encrypted).items():
-        if server in present and present[server][0] == cut.after[0] and is_among(cut.timeline, timelines):
+        if server in present and present[server][0] == cut.after[0] and is_wanted(cut.timeline):
             await session.execute("UPDATE pg_foreign_server SET srvoptions = %s WHERE oid = %s", (cut.before[0], server))
             for oid in cut.after.keys() & present[server].keys() - {0}:
                 if present[server][oid] == cut.after[oid]:

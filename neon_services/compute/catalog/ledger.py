@@ -15,8 +15,6 @@ from neon_services.protocols.catalogs import Outcome
 _CLASS = "'pg_shdescription'::regclass"
 _ROW = f"pg_shdescription WHERE classoid = {_CLASS} AND objoid = 1"
 _OUTCOMES_KEPT = 256
-#: In a list of timelines, this stands for all of them.
-EVERY_TIMELINE = "*"
 
 
 class Ledger(msgspec.Struct, omit_defaults=True):
@@ -49,29 +47,10 @@ class Ledger(msgspec.Struct, omit_defaults=True):
         return replace(self, begun=0 if self.begun == number else self.begun, outcomes=outcomes, forgotten=forgotten)
 
 
-class _EarlierFields(msgspec.Struct):
-    """The fields that releases up to 0.8.0 have stored in place of ``is_copy`` and ``EVERY_TIMELINE``."""
-
-    paused: list[int] | None = None  #: the jobs that a copy has paused; None in data that are no copy
-    resumes: bool = False  #: all paused jobs are to be activated again
-
-
-def is_among(timeline: str, timelines: Collection[str]) -> bool:
-    return timeline in timelines or EVERY_TIMELINE in timelines
-
-
-def decode_ledger(text: str) -> Ledger:
-    """Decode a ledger that any release has stored."""
-    ledger, earlier = msgspec.json.decode(text, type=Ledger), msgspec.json.decode(text, type=_EarlierFields)
-    if earlier.paused is not None:
-        ledger = replace(ledger, is_copy=True, paused_on=dict.fromkeys(earlier.paused, "") | ledger.paused_on)
-    return replace(ledger, is_copy=False, own_timelines=[EVERY_TIMELINE]) if earlier.resumes else ledger
-
-
 async def read_ledger(session: Session) -> Ledger:
     """Read the ledger, which is empty before the first change."""
     found = await column(session, f"SELECT description FROM {_ROW}")
-    return decode_ledger(found[0]) if found else Ledger()
+    return msgspec.json.decode(found[0], type=Ledger) if found else Ledger()
 
 
 async def write_ledger(session: Session, ledger: Ledger) -> Ledger:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from psycopg import sql
 
 from neon_services.compute.catalog import foreign_servers
-from neon_services.compute.catalog.ledger import EVERY_TIMELINE, Ledger, is_among, write_ledger
+from neon_services.compute.catalog.ledger import Ledger, write_ledger
 from neon_services.compute.sessions import Server, Session, column, execute, exists
 from neon_services.protocols.catalogs import NOT_UTF8
 
@@ -67,18 +67,20 @@ class Outside:
 
     async def take_back(self, ledger: Ledger, timelines: list[str]) -> Ledger:
         """Reconnect the servers that were in use on one of the timelines, and leave those jobs to ``settle_jobs``."""
-
-        async def reconnect(oid: int, inside: Session) -> None:
-            await foreign_servers.reconnect(inside, self.key, ledger.disconnected.get(oid, ""), timelines)
-
-        if timelines and ledger.disconnected:
-            await self._change_servers(reconnect)
+        if timelines:
+            await self._reconnect(ledger, lambda timeline: timeline in timelines)
         return replace(ledger, own_timelines=timelines)
 
-    async def take_all_back(self, ledger: Ledger) -> Ledger:
-        """Undo what any copy has done. The jobs that an import has yet to pause are still paused."""
-        ledger = await self.take_back(ledger, [EVERY_TIMELINE])
-        return replace(ledger, disconnected={}, unpaused=[] if ledger.is_copy else ledger.unpaused, is_copy=False)
+    async def take_all_back(self, ledger: Ledger, others: list[str]) -> Ledger:
+        """Undo what any copy has done, except to the jobs and servers of the timelines ``others``, whose branches keep them.
+
+        The jobs that an import has yet to pause are still paused.
+        """
+        await self._reconnect(ledger, lambda timeline: timeline not in others)
+        paused_on = {job: timeline for job, timeline in ledger.paused_on.items() if timeline not in others}
+        unpaused = [] if ledger.is_copy and ledger.jobs_ran_on not in others else ledger.unpaused
+        resumed = sorted(set(paused_on.values()))
+        return replace(ledger, disconnected={}, unpaused=unpaused, is_copy=False, paused_on=paused_on, own_timelines=resumed)
 
     async def settle_jobs(self, ledger: Ledger) -> Ledger:
         """Pause and resume pg_cron's jobs as the ledger asks.
@@ -103,7 +105,7 @@ class Outside:
                 paused_on = ledger.paused_on
                 if has_jobs and oid in ledger.unpaused:
                     paused_on = await _pause(inside, ledger)
-                resumed = [job for job, timeline in paused_on.items() if is_among(timeline, ledger.own_timelines)]
+                resumed = [job for job, timeline in paused_on.items() if timeline in ledger.own_timelines]
                 if has_jobs:
                     await inside.execute("UPDATE cron.job SET active = true WHERE jobid = ANY(%s::int8[])", (resumed,))
                     await inside.execute(_RELOAD_JOBS)
@@ -118,6 +120,13 @@ class Outside:
             log.warning("rolling back the prepared transaction %r on this branch: it has changed %s", gid, " or ".join(tables))
             async with self.server.inside(self.session, database) as inside:
                 await execute(inside, "ROLLBACK PREPARED {}", sql.Literal(gid))
+
+    async def _reconnect(self, ledger: Ledger, is_wanted: Callable[[str], bool]) -> None:
+        async def reconnect(oid: int, inside: Session) -> None:
+            await foreign_servers.reconnect(inside, self.key, ledger.disconnected.get(oid, ""), is_wanted)
+
+        if ledger.disconnected:
+            await self._change_servers(reconnect)
 
     async def _change_servers(self, change: Callable[[int, Session], Awaitable[None]]) -> None:
         """Call ``change`` with the oid of each database that may have foreign servers, in a transaction there."""

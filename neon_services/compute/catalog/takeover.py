@@ -82,7 +82,7 @@ async def take_over(outside: Outside, change: Change, *, has_arrived: bool = Fal
     if has_arrived:
         return ledger
     if change.arrival == "move":
-        return await outside.take_all_back(ledger)
+        return await outside.take_all_back(ledger, change.other_timelines)
     if change.arrival == "import":  # the source may be a copy, and what that has paused stays so
         return await outside.pause_jobs(replace(ledger, is_copy=False, paused_on={}) if ledger.is_copy else ledger)
     if ledger.timeline not in change.own_timelines:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from neon_services.control_plane.state.default_branch import due_handover
+from neon_services.control_plane.state.default_branch import due_handover, timelines_of_others
 from neon_services.control_plane.state.model import Branch, CatalogChange, Project, Role, Takeover
 from neon_services.protocols.catalogs import Change, Outcome
 
@@ -28,10 +28,12 @@ def due_changes(project: Project, branch: Branch) -> list[Change]:
                 verifier=takeover.other_verifiers,
                 arrival=takeover.arrival,
                 own_timelines=takeover.own_timelines,
+                other_timelines=timelines_of_others(project, branch) if takeover.arrival == "move" else [],
             )
         )
     if (handover := due_handover(project, branch)) is not None:
-        found.append(Change(handover.number, "start_acting" if handover.acts else "stop_acting"))
+        start = Change(handover.number, "start_acting", other_timelines=timelines_of_others(project, branch))
+        found.append(start if handover.acts else Change(handover.number, "stop_acting"))
     return sorted(filter(None, found), key=lambda change: change.id)
 
 

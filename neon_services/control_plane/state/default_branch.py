@@ -26,6 +26,12 @@ def set_default(project: Project, branch_id: str) -> dict[str, Handover]:
     return handovers
 
 
+def timelines_of_others(project: Project, branch: Branch) -> list[str]:
+    """Return the timelines on which other branches may have added jobs and foreign servers of their own, which they keep."""
+    others = {i for other in project.branches.values() for i in (*former_timelines(project, other), other.timeline)}
+    return sorted(i for i in others - {*branch.former_timelines, branch.timeline} if not project.timelines[i].has_handed_over)
+
+
 def due_handover(project: Project, branch: Branch) -> Handover | None:
     """Return the branch's handover, unless it must wait until another branch has paused its jobs.
 

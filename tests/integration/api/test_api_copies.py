@@ -1,6 +1,7 @@
 """A copy has no power over its source, and a branch that gets its own data back keeps its power."""
 
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import psycopg
 import pytest
@@ -157,17 +158,19 @@ def test_only_the_branch_itself_reaches_its_foreign_servers(new_project, role):
     assert outside.password() not in str(sql("select umoptions from pg_user_mappings")), "it would go to another host"
 
 
+def add_job_and_server(project, name, branch):
+    server = f"create server {name} foreign data wrapper postgres_fdw options (host '{name}.invalid')"
+    project.sql(server, f"select cron.schedule('{name}', '0 3 1 1 *', 'select 1')", branch=branch)
+
+
+def jobs_and_servers(project, branch):
+    servers = "select srvname from pg_foreign_server where srvoptions = array['host=' || srvname || '.invalid']"
+    return project.sql(ACTIVE_JOBS, branch=branch), project.sql(servers, branch=branch)
+
+
 def test_a_child_gets_its_own_jobs_and_servers_back_from_a_copy_but_not_those_of_its_parent(new_project):
     project = new_project(settings={"preload_libraries": {"enabled_libraries": ["pg_cron"]}})
-
-    def add(name, branch):
-        server = f"create server {name} foreign data wrapper postgres_fdw options (host '{name}.invalid')"
-        project.sql(server, f"select cron.schedule('{name}', '0 3 1 1 *', 'select 1')", branch=branch)
-
-    def in_use(branch):
-        servers = "select srvname from pg_foreign_server where srvoptions = array['host=' || srvname || '.invalid']"
-        return project.sql(ACTIVE_JOBS, branch=branch), project.sql(servers, branch=branch)
-
+    add, in_use = partial(add_job_and_server, project), partial(jobs_and_servers, project)
     project.sql("create extension pg_cron", "create extension postgres_fdw")
     add("parents", project.main)
     child = project.make_branch("child")
@@ -270,6 +273,27 @@ def test_jobs_and_foreign_servers_move_with_the_default(new_project):
     set_default(unstarted)
     project.add_endpoint(unstarted)
     assert (in_use(main), in_use(unstarted)) == (detached, acting)
+
+
+@pytest.mark.parametrize("way", ["default", "default before the first start", "restore"])
+def test_a_grandchild_takes_no_jobs_and_servers_from_its_parent(new_project, way):
+    project = new_project(settings={"preload_libraries": {"enabled_libraries": ["pg_cron"]}})
+    project.sql("create extension pg_cron", "create extension postgres_fdw")
+    add_job_and_server(project, "production", project.main)
+    staging = project.make_branch("staging")
+    add_job_and_server(project, "staging", staging)
+    feature = project.api("POST", f"{project.path}/branches", {"branch": {"parent_id": staging}})["branch"]["id"]
+    if way != "default before the first start":
+        project.add_endpoint(feature)
+        assert jobs_and_servers(project, feature) == ([], [])
+    if way == "restore":
+        project.restore(project.main, feature)
+    else:
+        project.api("POST", f"{project.of(feature)}/set_as_default")
+    if way == "default before the first start":
+        project.add_endpoint(feature)
+    assert jobs_and_servers(project, project.main if way == "restore" else feature) == ([("production",)], [("production",)])
+    assert jobs_and_servers(project, staging) == ([("staging",)], [("staging",)])
 
 
 @pytest.mark.long

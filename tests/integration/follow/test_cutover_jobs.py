@@ -99,6 +99,15 @@ def test_a_job_of_another_server_is_refused(source, follow, method):
     assert "invoices run on another server" in project.drift()
 
 
+def test_a_physical_cutover_without_a_check_refuses_a_job_of_another_server(source, follow):
+    project = begin(follow, source, "physical")
+    source.sql("update cron.job set nodename = 'warehouse.invalid' where jobname = 'invoices'")
+    source.stop()
+    with pytest.raises(AssertionError, match="invoices run on another server"):
+        project.cut_over()
+    assert project.api("GET", f"{project.path}/follow")["follow"]["state"] != "ended"
+
+
 def test_a_user_mapping_that_cannot_be_read_needs_consent(sources, follow):
     source = sources.managed()
     source.sql(

@@ -1,8 +1,6 @@
 """The ledger is bounded, and never forgets the outcome of a change that is still due."""
 
-import pytest
-
-from neon_services.compute.catalog.ledger import EVERY_TIMELINE, Ledger, decode_ledger
+from neon_services.compute.catalog.ledger import Ledger
 from neon_services.protocols.catalogs import Outcome
 
 REFUSED = Outcome(status=409, message="exists")
@@ -21,17 +19,3 @@ def test_the_refusal_of_a_due_change_is_kept():
     for number in range(1, 1001):
         ledger = ledger.ended(number, REFUSED, [1, number])
     assert ledger.outcome(1) == REFUSED
-
-
-@pytest.mark.parametrize(
-    ("stored", "meaning"),
-    [
-        ('{"unpaused": [5]}', Ledger(unpaused=[5])),
-        ('{"unpaused": [5], "paused": []}', Ledger(unpaused=[5], is_copy=True)),
-        ('{"paused": [1, 2], "paused_on": {"2": "t"}}', Ledger(is_copy=True, paused_on={1: "", 2: "t"})),
-        ('{"paused": [1], "own_timelines": ["t"]}', Ledger(is_copy=True, paused_on={1: ""}, own_timelines=["t"])),
-        ('{"paused": [1], "resumes": true}', Ledger(paused_on={1: ""}, own_timelines=[EVERY_TIMELINE])),
-    ],
-)
-def test_a_ledger_of_an_earlier_release_keeps_its_meaning(stored, meaning):
-    assert decode_ledger(stored) == meaning

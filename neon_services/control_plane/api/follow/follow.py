@@ -157,11 +157,14 @@ def _check_logical_consent(accept: Consent) -> None:
         raise Refused(422, _ONLY_PHYSICAL)
 
 
+def _has_jobs(project: Project, follow: Follow) -> bool:
+    preloads = project.preload, *(endpoint.preload for endpoint in project.endpoints_of(follow.branch).values())
+    return any("pg_cron" in libraries_of(preload) for preload in preloads)
+
+
 def _check_forced_jobs(project: Project, follow: Follow, wish: CutoverBody) -> None:
     """Refuse a forced cutover that would start jobs, because nothing shows that the source has stopped running them."""
-    preloads = project.preload, *(endpoint.preload for endpoint in project.endpoints_of(follow.branch).values())
-    has_jobs = any("pg_cron" in libraries_of(preload) for preload in preloads)
-    if wish.force and has_jobs and not (follow.consent or Consent()).start_jobs:
+    if wish.force and _has_jobs(project, follow) and not (follow.consent or Consent()).start_jobs:
         raise Refused(
             422,
             "the cutover starts the source's pg_cron jobs here, so each runs twice if the source still runs: make sure that it "
@@ -364,6 +367,12 @@ class FollowWork:
                 raise Refused(422 if refusal else 423, reason)
             lacking = "later commits and the unlogged rows" if follow.is_logical else "later commits"
             warnings.insert(0, f"the cutover was forced, so {lacking} of the source are not here ({reason})")
+        if not follow.is_logical and _has_jobs(project, follow):  # a client may skip the check, and jobs may change after it
+            settings = next((endpoint.pg_settings for endpoint in project.endpoints_of(follow.branch).values()), {})
+            if failure := await rehearse(services, project_id, follow, settings):
+                if not wish.force:
+                    raise Refused(422, f"{failure}. Start the source again and remove the cause, or force the cutover")
+                warnings.append(f"the cutover was forced, although {failure}")
         return await self._switch(project_id, project, follow, warnings, is_forced=bool(reason))
 
     async def _check(self, project_id: str, project: Project, wish: CutoverBody) -> list[str]:
