@@ -15,7 +15,7 @@ from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage
 from neon_services.mirror.formats import Blob
 from neon_services.mirror.store import Store, directory_of, for_each
 from neon_services.safekeeper.copies.restore import first_wal, major_of
-from neon_services.safekeeper.log.remote_wal import Offloaded, RemoteWal, piece_start
+from neon_services.safekeeper.log.remote_wal import Offloaded, RemoteWal, piece_start, skipped_bytes, with_skipped
 from neon_services.wal import framing
 from neon_services.wal.records import WalDecodeError
 from neon_services.wal.scanner import WalScanner
@@ -36,8 +36,9 @@ def _check(key: str, content: bytes) -> None:
     begin = start or _segment_of(name) * _SIZE
     end = max([listed.end_lsn, *(part.flush_lsn for part in listed.loose)])
     try:
-        if len(content) != end - begin:
-            raise ValueError(f"it has {len(content)} bytes instead of {end - begin}")
+        if len(content) != (size := end - begin - skipped_bytes(name)):
+            raise ValueError(f"it has {len(content)} bytes instead of {size}")
+        content = with_skipped(name, content)
         if start is None:
             major_of(framing.parse_page_header(content))
             start = first_wal(content, begin)

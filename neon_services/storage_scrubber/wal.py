@@ -94,7 +94,7 @@ class _Check:
         (name, begin, _), end, content = pieces[0], pieces[-1][2], b""
         try:
             for name, first, last in pieces:
-                content += await self._wal.read(self._wal.key(name), 0, last - first)
+                content += await self._wal.read_wal(name, last - first)
             name = pieces[0][0]
             start = first_wal(content, begin)
         except ObjectNotFound:

@@ -82,12 +82,11 @@ async def _from_peers(remote: RemoteWal, own: PartialObject, start: Lsn, segment
 
 async def _download(remote: RemoteWal, part: PartialObject, start: Lsn, segment_size: int) -> bytes:
     """The checked content of a segment, of a timeline that begins at ``start``. Raises CorruptionError, RemoteStorageError."""
-    pieces = part.pieces(segment_size)
     try:
-        content = b"".join([await remote.read(remote.key(name), 0, end - first) for name, first, end in pieces])
+        content = await remote.read_partial(part, segment_size)
     except ObjectNotFound as error:
         raise CorruptionError(f"object {remote.key(part.name)} is missing: {error}") from error
-    begin = pieces[0][1]
+    begin = part.pieces(segment_size)[0][1]
     check_wal(content, begin, max(begin, start), segment_size, f"object {remote.key(part.name)}")
     return content
 

@@ -4,6 +4,7 @@ Layout: ``<tenant>/<timeline>/<segment name>`` is a full segment; it holds commi
 every safekeeper's copy is the same. ``<segment name>_..._sk<id>.partial`` belongs to the safekeeper with that id alone. It
 holds the segment from its first byte, or, with ``_from<LSN>`` in its name, from that LSN on. Such a *piece* continues an object
 of the same safekeeper and segment whose commit_lsn is that LSN: only committed bytes are taken from there, which never change.
+With ``_skip<N>`` in its name, an object lacks the N pages after its first one: they are zeros before the timeline's start.
 
 In a versioned bucket each replaced piece leaves a delete marker, which listings must scan. So periodic work reads objects by
 name, or lists only after the last one that it knows.
@@ -17,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from neon_services.ground import backoff
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.ids import TenantTimelineId
-from neon_services.ground.lsn import Lsn, format_lsn, parse_segment_file_name, segment_file_name
+from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, format_lsn, parse_segment_file_name, segment_file_name
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage, RemoteStorageError, StoredObject
 from neon_services.ground.storage.cipher import NotAuthentic
 
@@ -25,7 +26,9 @@ READ_CHUNK_BYTES = 1024 * 1024
 READ_ATTEMPTS = 6
 FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.1, 5.0
 _SEGMENT = re.compile(r"[0-9A-F]{24}")
-_PARTIAL = re.compile(r"([0-9A-F]{24})_(\d+)_([0-9A-F]{16})_([0-9A-F]{16})(?:_from([0-9A-F]{16}))?_sk(\d+)\.partial")
+_PARTIAL = re.compile(
+    r"([0-9A-F]{24})_(\d+)_([0-9A-F]{16})_([0-9A-F]{16})(?:_from([0-9A-F]{16})|_skip(?P<pages>\d+))?_sk(?P<node>\d+)\.partial"
+)
 
 
 class WalNotHere(NeonError):
@@ -68,9 +71,31 @@ def piece_start(name: str) -> Lsn | None:
     return Lsn(int(found[5], 16)) if found and found[5] else None
 
 
+def skipped_bytes(name: str) -> int:
+    """Return how many bytes of zeros an object lacks after its first page."""
+    found = _PARTIAL.fullmatch(name)
+    return int(found["pages"] or 0) * XLOG_BLCKSZ if found else 0
+
+
+def without_skipped(name: str, wal: bytes) -> bytes:
+    """Return the content of the object with this name and WAL."""
+    skipped = skipped_bytes(name)
+    return wal[:XLOG_BLCKSZ] + wal[XLOG_BLCKSZ + skipped :] if skipped else wal
+
+
+def with_skipped(name: str, content: bytes) -> bytes:
+    """Return the WAL of the object with this name and content. Raises CorruptionError."""
+    if not (skipped := skipped_bytes(name)):
+        return content
+    if len(content) <= XLOG_BLCKSZ:
+        raise CorruptionError(f"object {name} has no WAL after the pages that it skips")
+    return b"".join((content[:XLOG_BLCKSZ], bytes(skipped), content[XLOG_BLCKSZ:]))
+
+
 def _promised_size(name: str, segment_size: int) -> int:
     if found := _PARTIAL.fullmatch(name):
-        return int(found[3], 16) - (piece_start(name) or parse_segment_file_name(found[1], segment_size) * segment_size)
+        start = piece_start(name) or parse_segment_file_name(found[1], segment_size) * segment_size
+        return int(found[3], 16) - start - skipped_bytes(name)
     return segment_size
 
 
@@ -99,12 +124,12 @@ class Offloaded:
             if (found := _PARTIAL.fullmatch(name)) is not None:
                 part = PartialObject(int(found[2]), Lsn(int(found[3], 16)), Lsn(int(found[4], 16)), name)
                 if (start := piece_start(name)) is not None:
-                    part = replace(part, before=usable.get((found[1], found[6], start)))
+                    part = replace(part, before=usable.get((found[1], found["node"], start)))
                     if part.before is None:
                         loose.append(part)
                         continue
                 partials.append(part)
-                key = (found[1], found[6], part.commit_lsn)
+                key = (found[1], found["node"], part.commit_lsn)
                 usable[key] = max(part, usable.get(key, part))
             elif _SEGMENT.fullmatch(name):
                 segments.add(parse_segment_file_name(name, segment_size))
@@ -189,9 +214,13 @@ class RemoteWal:
             failures = 0
         return bytes(received)
 
+    async def read_wal(self, name: str, count: int) -> bytes:
+        """The first ``count`` bytes of the WAL that an object stands for. Raises as read()."""
+        return with_skipped(name, await self.read(self.key(name), 0, count - skipped_bytes(name)))
+
     async def read_partial(self, part: PartialObject, segment_size: int) -> bytes:
         """A partial segment from its first byte on. Raises as read()."""
-        return b"".join([await self.read(self.key(name), 0, end - start) for name, start, end in part.pieces(segment_size)])
+        return b"".join([await self.read_wal(name, end - start) for name, start, end in part.pieces(segment_size)])
 
 
 class RemoteSegmentReader:

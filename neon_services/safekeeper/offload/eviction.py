@@ -2,7 +2,7 @@
 
 Invariant: the control file says Offloaded only when every byte of the log is in the bucket: the full segments as such (they
 left the disk before), the rest as the Uploaded partial segment, compared byte by byte. The file goes after that is saved.
-The partial segment is then one object, not a chain of pieces: that is what earlier releases and upstream Neon bring back.
+The partial segment is then one object, not a chain of pieces: earlier releases bring that back too, unless it skips pages.
 """
 
 import logging
@@ -98,12 +98,12 @@ async def evict(timeline: Timeline, *, min_resident_s: float, delete_file: bool,
         await send_partial(timeline, whole=True)
     if not is_uploaded(timeline.control.partial_backup, wanted):
         return False
-    segment, count = wanted.flush_lsn // size, wanted.flush_lsn % size
+    segment = wanted.flush_lsn // size
     if (local := await read_partial(timeline, wanted)) is None:
         return False
     key = remote.key(wanted.name)
     try:
-        same = await remote.read(key, 0, count) == local
+        same = await remote.read(key, 0, len(local)) == local
         problem = "its bytes differ from the segment's"
     except (ObjectNotFound, CorruptionError) as error:
         same, problem = False, str(error)

@@ -20,10 +20,10 @@ import logging
 from dataclasses import replace
 
 from neon_services.ground.errors import CorruptionError
-from neon_services.ground.lsn import Lsn, segment_file_name
+from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, segment_file_name
 from neon_services.safekeeper import metrics
 from neon_services.safekeeper.log.control_file import DELETING, IN_PROGRESS, UPLOADED, PartialSegment
-from neon_services.safekeeper.log.remote_wal import piece_start
+from neon_services.safekeeper.log.remote_wal import piece_start, without_skipped
 from neon_services.safekeeper.log.segment_check import read_segment
 from neon_services.safekeeper.timeline import Timeline
 
@@ -39,10 +39,10 @@ Segments = tuple[PartialSegment, ...]
 
 
 def partial_name(
-    segment_name: str, term: int, flush_lsn: int, commit_lsn: int, node_id: int, start_lsn: int | None = None
+    segment_name: str, term: int, flush_lsn: int, commit_lsn: int, node_id: int, start_lsn: int | None = None, skip: int = 0
 ) -> str:
     """The object's name. ``term`` is that of the log's end: a vote alone changes nothing that would have to be sent."""
-    piece = "" if start_lsn is None else f"_from{start_lsn:016X}"
+    piece = f"_from{start_lsn:016X}" if start_lsn is not None else f"_skip{skip}" if skip else ""
     return f"{segment_name}_{term}_{flush_lsn:016X}_{commit_lsn:016X}{piece}_sk{node_id}.partial"
 
 
@@ -53,8 +53,8 @@ def describe(timeline: Timeline) -> PartialSegment | None:
     first = max(Lsn(flush_lsn - flush_lsn % size), acceptor.state.timeline_start_lsn)  # of the log in its last segment
     if flush_lsn == first or acceptor.state.local_start_lsn > first:
         return None
-    term = acceptor.last_log_term
-    name = partial_name(segment_file_name(flush_lsn // size, size), term, flush_lsn, commit_lsn, acceptor.node_id)
+    term, skip = acceptor.last_log_term, max(0, first % size // XLOG_BLCKSZ - 1)
+    name = partial_name(segment_file_name(flush_lsn // size, size), term, flush_lsn, commit_lsn, acceptor.node_id, skip=skip)
     return PartialSegment(IN_PROGRESS, name, commit_lsn, flush_lsn, term)
 
 
@@ -181,8 +181,9 @@ async def _as_piece(timeline: Timeline, wanted: PartialSegment, verify: bool) ->
     if kept and verify:
         present = await asyncio.gather(*(remote.has_whole(part.name, size) for part in kept))
         kept = kept[: [*present, False].index(False)]
-    start = kept[-1].commit_lsn if kept else None
-    name = partial_name(segment, wanted.term, wanted.flush_lsn, wanted.commit_lsn, acceptor.node_id, start)
+    if not kept:
+        return wanted, ()
+    name = partial_name(segment, wanted.term, wanted.flush_lsn, wanted.commit_lsn, acceptor.node_id, kept[-1].commit_lsn)
     return replace(wanted, name=name), kept
 
 
@@ -210,7 +211,7 @@ async def _upload(timeline: Timeline, wanted: PartialSegment, kept: Segments) ->
 
 
 async def read_partial(timeline: Timeline, part: PartialSegment, offset: int = 0) -> bytes | None:
-    """Return a partial segment's bytes from the disk, or None if a new leader has changed the log meanwhile.
+    """Return the bytes of an entry's object from the disk, or None if a new leader has changed the log meanwhile.
 
     Raises CorruptionError, OSError.
     """
@@ -221,7 +222,7 @@ async def read_partial(timeline: Timeline, part: PartialSegment, offset: int = 0
         if still_true(timeline, part):
             raise
         return None
-    return content if still_true(timeline, part) else None
+    return without_skipped(part.name, content) if still_true(timeline, part) else None
 
 
 def still_true(timeline: Timeline, part: PartialSegment) -> bool:

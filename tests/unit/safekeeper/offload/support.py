@@ -77,15 +77,15 @@ def failing(times: int, *operations: str) -> Callable[[str, str], None]:
 class World:
     """One safekeeper's timeline, its leader and its WAL."""
 
-    def __init__(self, base: Path, segments: int = 4, bucket: Any = None) -> None:
+    def __init__(self, base: Path, segments: int = 4, bucket: Any = None, start: Lsn = START) -> None:
         self.base = base
         self.bucket = bucket or Bucket(base / "bucket")
-        self.wal = WalMaker(START, SEGMENT).until(START + segments * SEGMENT, 60_000)
+        self.wal = WalMaker(start, SEGMENT).until(start + segments * SEGMENT, 60_000)
         self.datadir = base / "data"
         self.datadir.mkdir()
         self.timelines = self._timelines()
         state = AcceptorState.create(
-            NO_MEMBERSHIP, pg_version=PG_VERSION, system_id=SYSTEM_ID, wal_seg_size=SEGMENT, start_lsn=START
+            NO_MEMBERSHIP, pg_version=PG_VERSION, system_id=SYSTEM_ID, wal_seg_size=SEGMENT, start_lsn=start
         )
         self.timeline = self.timelines.create(TTID, state)
         self.lead(1)
