@@ -5,6 +5,7 @@ the gap and for a record that initialises nothing (visibility map), a page of ze
 truncation or a drop: what was cut off has no base that a later read could find first.
 """
 
+from collections import deque
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -14,10 +15,12 @@ import numpy.typing as npt
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.pageserver import keys
+from neon_services.pageserver.ingest.records import truncate
 from neon_services.pageserver.ingest.tip import TipState
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.layers.row_order import number_pairs
 from neon_services.pageserver.layers.values import IMAGE, WAL, WAL_INIT, IndexArray, U8Array, U32Array, U64Array, expand_ranges
+from neon_services.protocols.interpreted_metadata import SmgrTruncate
 from neon_services.wal.full_pages import full_pages
 from neon_services.wal.records import REF_FPI, REF_IMPLIED_VM, REF_WILL_INIT, WalBatch
 
@@ -26,6 +29,10 @@ _BACKUP_GAP_BLOCKS = 1 << 18  # more than one batch of WAL can add to a relation
 _HASH_RMID = 12
 _SHIFT = np.uint64(33)  # a block number and 1 fit below
 _MASK = np.uint64((1 << 33) - 1)
+_ROW_BITS = 31  # what is left of 64 bits beside such a size
+_LAST_ROW = (1 << _ROW_BITS) - 1
+
+Cuts = deque[tuple[SmgrTruncate, Lsn]]  #: truncations in WAL order, each with the end of its record
 
 
 @dataclass(slots=True)
@@ -78,10 +85,13 @@ def _page_rows(batch: WalBatch) -> _PageRows:
     return _PageRows(hi, lo, refs["end_lsn"].astype(np.uint64), kinds, offsets.astype(np.uint64), lengths)
 
 
-def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, ours: npt.NDArray[np.bool_], first: int, last: int) -> None:
+def put_blocks(
+    tip: TipState, batch: WalBatch, blocks: BlockRefs, ours: npt.NDArray[np.bool_], first: int, last: int, cuts: Cuts
+) -> None:
     """Put the rows of the references ``[first, last)``; the forks must be prefetched.
 
-    ``ours`` says for each fork whether its tablespace is stored.
+    ``ours`` says for each fork whether its tablespace is stored. Those of the ``cuts`` that a reference depends on are carried
+    out and removed; the others are the caller's to carry out next.
     """
     if first == last:
         return
@@ -109,13 +119,18 @@ def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, ours: npt.NDAr
     if refs["end_lsn"][0] <= tip.consistent_lsn:
         kept = ~_are_gone_from_backup(refs, sizes.take(group), tip.consistent_lsn)
         refs, group, implied, *rows = _only(kept, refs, group, implied, *rows)
-    beyond = refs["blk"] >= sizes.take(group)
-    growing = np.flatnonzero(beyond & ~implied)
-    growth = _grow(tip, blocks.tags, refs, group, growing, sizes) if len(growing) else None
-    lost = np.flatnonzero(beyond & implied)
-    if len(lost):
+    if cuts:
+        tip.rows.sort_at_finish()
+        beyond = np.arange(len(refs))
+    else:
+        block = np.ascontiguousarray(refs["blk"])
+        is_beyond = block >= sizes.take(group)
+        # A bulk load names each new block hundreds of times in a row, and only the first time can make the fork grow.
+        is_beyond[1:] &= (block[1:] != block[:-1]) | (group[1:] != group[:-1]) | implied[1:] | implied[:-1]
+        beyond = np.flatnonzero(is_beyond)
+    if len(beyond) and len(lost := _resize(tip, blocks.tags, refs.take(beyond), group.take(beyond), cuts)):
         keep = np.ones(len(refs), bool)
-        keep[lost] = [_exists_by_then(growth, int(group[row]), row, int(refs["blk"][row])) for row in lost.tolist()]
+        keep[beyond[lost]] = False
         refs, *rows = _only(keep, refs, *rows)
     _put_page_rows(tip, batch, refs, _PageRows(*rows))
 
@@ -141,37 +156,48 @@ def _put_page_rows(tip: TipState, batch: WalBatch, refs: np.ndarray, rows: _Page
     tip.rows.put_columns(*rows)
 
 
-@dataclass(slots=True)
-class _Growth:
-    row: IndexArray  # numbers of the references that made a relation larger, by relation, in WAL order
-    group: IndexArray
-    blocks: U64Array  # the size they made
+def _resize(tip: TipState, tags: list[RelTag], refs: np.ndarray, group: IndexArray, cuts: Cuts) -> IndexArray:
+    """Follow the sizes of forks through these references and the cuts between them, and put the rows for growth.
 
+    A *stretch* is one fork's references between two cuts, in which its size is a running maximum. Return the numbers of the
+    implied references whose block does not exist at their time.
+    """
+    lsns, implied = refs["end_lsn"].astype(np.uint64), (refs["flags"] & REF_IMPLIED_VM) != 0
+    needed = np.where(implied, np.uint64(0), refs["blk"] + np.uint64(1))
+    first, stretch = number_pairs(group, np.array([lsn for _, lsn in cuts], np.uint64).searchsorted(lsns))
+    peaks = np.zeros(len(first), np.uint64)  # the largest size, and of its references the first one
+    np.maximum.at(peaks, stretch, needed << np.uint64(_ROW_BITS) | _LAST_ROW - np.arange(len(refs), dtype=np.uint64))
+    columns = group[first], lsns[first], peaks >> np.uint64(_ROW_BITS), lsns[_LAST_ROW - (peaks & np.uint64(_LAST_ROW))]
+    sizes = []
+    for number, first_lsn, peak, peak_lsn in zip(*(column.tolist() for column in columns), strict=True):
+        while cuts and cuts[0][1] < first_lsn:  # a truncation's own blocks are those before the cut
+            truncate(tip, *cuts.popleft())
+        sizes.append(tip.size_of(tags[number]) or 0)
+        if peak > sizes[-1]:
+            tip.size_was_put(tags[number], peak, peak_lsn)
 
-def _grow(tip: TipState, tags: list[RelTag], refs: np.ndarray, group: IndexArray, rows: IndexArray, sizes: U64Array) -> _Growth:
-    """Compute the relation's size after each reference as a running maximum, and add the rows for new sizes and zero pages."""
-    rows = rows[np.argsort(group[rows], kind="stable")]
-    owner = group[rows]
+    rows = np.argsort(stretch, kind="stable")
+    owner = stretch[rows]
     packed = owner.astype(np.uint64) << _SHIFT
-    wanted = packed | (refs["blk"][rows].astype(np.uint64) + np.uint64(1))
-    running = np.maximum.accumulate(wanted)
-    before = np.empty_like(running)
-    before[1:] = running[:-1]
-    starts = np.ones(len(rows), bool)
-    starts[1:] = owner[1:] != owner[:-1]
-    before[starts] = packed[starts] | sizes[owner[starts]]
-    grows = wanted > before
-    rows, owner = rows[grows], owner[grows]
-    old, new = (before[grows] & _MASK).astype(np.int64), (wanted[grows] & _MASK).astype(np.int64)
-    growing = refs[rows]
-    lsn = growing["end_lsn"].astype(np.uint64)
+    before = packed | np.array(sizes, np.uint64)[owner]
+    np.maximum(before[1:], np.maximum.accumulate(packed | needed[rows])[:-1], out=before[1:])
+    old = (before & _MASK).astype(np.int64)
+    is_missing = refs["blk"][rows] >= old
+    if (grows := is_missing & ~implied[rows]).any():
+        _put_growth(tip, refs[rows[grows]], old[grows])
+    return rows[is_missing & ~grows]
 
+
+def _put_growth(tip: TipState, growing: np.ndarray, old: IndexArray) -> None:
+    """Add the rows for new sizes and zero pages, for references that each make a fork of this ``old`` size longer."""
+    new, lsn = growing["blk"].astype(np.int64) + 1, growing["end_lsn"].astype(np.uint64)
     initialises = (growing["flags"] & (REF_WILL_INIT | REF_FPI)) != 0
     zero_until = new - initialises
     if int((zero_until - old)[lsn > tip.consistent_lsn].sum()) > GAP_BLOCKS_MAX:
         worst = int(np.argmax(zero_until - old))
+        tag = RelTag(*(int(growing[name][worst]) for name in ("spc", "db", "rel", "fork")))
         raise CorruptionError(
-            f"the record that ends at {format_lsn(int(lsn[worst]))} extends relation {tags[int(owner[worst])]} from "
+            f"the record that ends at {format_lsn(int(lsn[worst]))} extends relation {tag} from "
             f"{old[worst]} to {new[worst]} blocks: a gap this large means corrupt WAL"
         )
     zero_of, zero_block = expand_ranges(old, zero_until)
@@ -185,15 +211,3 @@ def _grow(tip: TipState, tags: list[RelTag], refs: np.ndarray, group: IndexArray
         growing["spc"], growing["db"], growing["rel"], growing["fork"], np.full(len(new), keys.SIZE_BLOCK, np.uint64)
     )
     tip.rows.put_columns(size_hi, size_lo, lsn, IMAGE, np.uint64(at) + np.arange(len(new), dtype=np.uint64) * np.uint64(4), 4)
-    last = np.flatnonzero(np.append(owner[1:] != owner[:-1], True))
-    for number, blocks, end_lsn in zip(owner[last].tolist(), new[last].tolist(), lsn[last].tolist(), strict=True):
-        tip.size_was_put(tags[number], blocks, Lsn(end_lsn))
-    return _Growth(rows, owner, new.astype(np.uint64))
-
-
-def _exists_by_then(growth: _Growth | None, group: int, row: int, block: int) -> bool:
-    """Whether a block beyond the old size exists when the reference ``row`` is reached."""
-    if growth is None:
-        return False
-    grown = (growth.group == group) & (growth.row < row) & (growth.blocks > np.uint64(block))
-    return bool(grown.any())

@@ -56,7 +56,7 @@ def relations_needed(meaning: Meaning | None) -> list[RelTag]:
 def carry_out(tip: TipState, meaning: Meaning | None, lsn: Lsn) -> None:
     """Do what the record that ends at ``lsn`` says.
 
-    The caller applies what record_columns.py parses, drops the relations of a commit or abort, and makes and drops databases.
+    The caller applies what record_columns.py parses, truncates and drops relations, and makes and drops databases.
     """
     match meaning:
         case md.CommitPrepared() | md.AbortPrepared():
@@ -84,8 +84,6 @@ def carry_out(tip: TipState, meaning: Meaning | None, lsn: Lsn) -> None:
         case md.SmgrCreate():
             if tip.is_ours(meaning.rel.spc):
                 tip.create_relation(meaning.rel, lsn)
-        case md.SmgrTruncate():
-            _truncate(tip, meaning, lsn)
         case md.ClogZeroPage():
             tip.zero_slru_page(keys.CLOG, meaning.segment * SLRU_PAGES_PER_SEGMENT + meaning.page, lsn)
         case md.ClogTruncate():
@@ -112,16 +110,16 @@ def carry_out(tip: TipState, meaning: Meaning | None, lsn: Lsn) -> None:
             tip.rows.put_image(keys.aux_file(meaning.path), lsn, value)
 
 
-def _truncate(tip: TipState, truncate: md.SmgrTruncate, lsn: Lsn) -> None:
-    main = RelTag(truncate.spc, truncate.db, truncate.rel, keys.MAIN_FORK)
-    if truncate.flags & _TRUNCATE_HEAP:
-        tip.truncate_relation(main, truncate.blocks, lsn)
-    if truncate.flags & _TRUNCATE_FSM:
-        _truncate_fsm(tip, main._replace(fork=keys.FSM_FORK), truncate.blocks, lsn)
-    if truncate.flags & _TRUNCATE_VM:
+def truncate(tip: TipState, cut: md.SmgrTruncate, lsn: Lsn) -> None:
+    """Truncate the forks of a relation."""
+    if cut.flags & _TRUNCATE_HEAP:
+        tip.truncate_relation(RelTag(cut.spc, cut.db, cut.rel, keys.MAIN_FORK), cut.blocks, lsn)
+    if cut.flags & _TRUNCATE_FSM:
+        _truncate_fsm(tip, RelTag(cut.spc, cut.db, cut.rel, keys.FSM_FORK), cut.blocks, lsn)
+    if cut.flags & _TRUNCATE_VM:
         # the bits of the last page that stays are cleared by the record itself, as an implied reference
-        pages = -(-truncate.blocks // HEAP_BLOCKS_PER_VM_PAGE)
-        tip.truncate_relation(main._replace(fork=keys.VM_FORK), pages, lsn)
+        pages = -(-cut.blocks // HEAP_BLOCKS_PER_VM_PAGE)
+        tip.truncate_relation(RelTag(cut.spc, cut.db, cut.rel, keys.VM_FORK), pages, lsn)
 
 
 def _truncate_fsm(tip: TipState, tag: RelTag, heap_blocks: int, lsn: Lsn) -> None:

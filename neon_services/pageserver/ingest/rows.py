@@ -1,6 +1,6 @@
 """Collects the rows that one batch of WAL makes, to be handed to the timeline as one ValueBatch.
 
-Invariant: rows keep the order in which they were put, which decides between values of one key at one LSN (a fresh zero page
+Invariant: rows of one LSN keep the order in which they were put, which decides between values of one key (a fresh zero page
 comes before the record that changes it). The decoded records are the front of the batch's data, so a row of a record is
 three numbers and no copy.
 """
@@ -28,6 +28,7 @@ class RowBuilder:
         self._columns: list[tuple[U64Array, U64Array, U64Array, U8Array, U64Array, U32Array]] = []
         self._small: list[tuple[int, int, int, int, int, int]] = []
         self._zero_page_at: int | None = None
+        self._needs_sorting = False
 
     def __len__(self) -> int:
         return len(self._small) + sum(len(columns[0]) for columns in self._columns)
@@ -76,6 +77,10 @@ class RowBuilder:
         """Add a row with a page of zeros."""
         self._small.append((key[0], key[1], lsn, IMAGE, self._zero_page(), len(ZERO_PAGE)))
 
+    def sort_at_finish(self) -> None:
+        """Allow a key's rows to come far out of LSN order, for which the open layer's index would need quadratic time."""
+        self._needs_sorting = True
+
     def _zero_page(self) -> int:
         if self._zero_page_at is None:
             self._zero_page_at = self.add_data(ZERO_PAGE)
@@ -103,6 +108,9 @@ class RowBuilder:
         if not self._columns:
             return ValueBatch(_NO_U64, _NO_U64, _NO_U64, np.empty(0, np.uint8), _NO_U64, np.empty(0, np.uint32), b"")
         hi, lo, lsn, kind, offset, length = (np.concatenate(column) for column in zip(*self._columns, strict=True))
+        if self._needs_sorting:
+            order = np.argsort(lsn, kind="stable")
+            hi, lo, lsn, kind, offset, length = (column.take(order) for column in (hi, lo, lsn, kind, offset, length))
         blob, tail = self._data[0], b"".join(self._data[1:])
         if length.sum(dtype=np.uint64) >= self._size * _USED_MIN:
             return ValueBatch(

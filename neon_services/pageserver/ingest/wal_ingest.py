@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 import numpy as np
 
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.ingest.blocks import put_blocks
+from neon_services.pageserver.ingest.blocks import Cuts, put_blocks
 from neon_services.pageserver.ingest.database import DatabaseChange, change_database
-from neon_services.pageserver.ingest.records import carry_out, ends_bulk, relations_needed
+from neon_services.pageserver.ingest.records import carry_out, ends_bulk, relations_needed, truncate
 from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.ingest.sorted_batch import SortedBatch
 from neon_services.pageserver.ingest.tip import TipState
@@ -78,6 +78,7 @@ class _BatchIngest:
         self._give_way_at = time.monotonic() + _SLICE_S
         self._blocks_done = 0  # records below have the rows of their blocks
         self._drops: dict[RelTag, Lsn] = {}  # forks that are dropped as soon as their blocks are put
+        self._cuts = Cuts()  # truncations that are carried out with the blocks around them
 
     async def run(self) -> None:
         batch, tip, special = self._batch, self._tip, self._sorted.special
@@ -123,7 +124,11 @@ class _BatchIngest:
                 if meaning.rel in self._drops or any(blocks.first_lsns[number] < lsn for number in numbers):
                     self._put_blocks_until(row)  # its blocks may have made it exist already
             case md.SmgrTruncate():
-                self._put_blocks_until(row + 1)  # its own blocks are those before the cut
+                if any(tag in self._drops for tag in tags):
+                    self._put_blocks_until(row)
+                self._cuts.append((meaning, lsn))
+                if lsn <= self._tip.consistent_lsn:  # which references count in a base backup depends on the size
+                    self._put_blocks_until(row + 1)
             case md.ReploriginSet() | md.ReploriginDrop():
                 self._tip.advance_replication_origins(self._sorted.origins.take(lsn))
             case _ if ends_bulk(meaning):
@@ -142,9 +147,11 @@ class _BatchIngest:
         return first, int(records["first_ref"][row]) if row < len(records) else refs
 
     def _put_blocks_until(self, row: int) -> None:
-        """Put the rows of the block references of the records below ``row``, and then the drops that waited for them."""
-        put_blocks(self._tip, self._batch, self._blocks, self._ours, *self._refs_until(row))
+        """Put the rows of the block references of the records below ``row``, and the cuts and drops that waited for them."""
+        put_blocks(self._tip, self._batch, self._blocks, self._ours, *self._refs_until(row), self._cuts)
         self._blocks_done = row
+        while self._cuts:
+            truncate(self._tip, *self._cuts.popleft())
         for tag, lsn in self._drops.items():
             self._tip.drop_relation(tag, lsn)
         self._drops.clear()

@@ -5,6 +5,7 @@ import gc
 import random
 import struct
 import weakref
+from unittest.mock import Mock
 
 import pytest
 
@@ -61,6 +62,24 @@ async def test_history_restarts_when_a_truncated_block_comes_back() -> None:
     assert await page(timeline, REL.rel, 3, back) == f"zero+{back:x}"
     assert [await page(timeline, REL.rel, block, back) for block in (1, 2)] == ["zero", "zero"]
     assert (await page(timeline, REL.rel, 2, before)).endswith(f"+{before:x}")
+
+
+async def test_repeated_truncations_are_one_bulk_step_whose_rows_are_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    timeline, wal, rounds = empty_timeline(), Wal(), []
+    for _ in range(20):
+        unmapped = wal.touch(REL.rel, 1, init=False, implied=True)
+        visible = wal.add(9, 0x40, refs=[(*VM, 0, 0), (*REL, 1, 0)])
+        rounds.append((unmapped, visible, wal.touch(REL.rel, 1, init=False, implied=True), truncate(wal, 0)))
+    monkeypatch.setattr(wal_ingest, "put_blocks", put_blocks := Mock(wraps=wal_ingest.put_blocks))
+    monkeypatch.setattr(timeline, "ingest", ingest := Mock(wraps=timeline.ingest))
+    await ingest_all(timeline, wal)
+    lsns = ingest.call_args.args[0].lsn.tolist()
+    assert put_blocks.call_count == 1 and lsns == sorted(lsns)
+    for unmapped, visible, cleared, cut in rounds[1:]:
+        assert await sizes(timeline, REL, [unmapped - 1, unmapped, cleared, cut]) == [0, 2, 2, 0]
+        assert await sizes(timeline, VM, [unmapped, visible, cut]) == [0, 1, 0]
+        assert await page(timeline, REL.rel, 1, cleared) == f"zero+{unmapped:x}+{visible:x}+{cleared:x}"
+        assert await page(timeline, REL.rel, 0, cleared, fork=2) == f"zero+{visible:x}+{cleared:x}"
 
 
 async def test_a_dropped_relation_is_gone_and_a_new_one_of_its_name_begins_empty() -> None:
