@@ -138,6 +138,19 @@ is_always_durable(Node *statement)
 }
 
 /*
+ * Statements whose WAL a loop can repeat without ever waiting elsewhere.  ALTER SYSTEM
+ * is left out, because it raises the limits.
+ */
+static bool
+waits_for_storage(Node *statement)
+{
+	if (IsA(statement, LockStmt))
+		return ((LockStmt *) statement)->mode == AccessExclusiveLock;	/* only these are logged, for standbys */
+	return IsA(statement, NotifyStmt) || IsA(statement, TruncateStmt) ||
+		(GetCommandLogLevel(statement) == LOGSTMT_DDL && !IsA(statement, AlterSystemStmt));
+}
+
+/*
  * During the copy of a branch, one role owns the objects of all roles and runs
  * their functions.  These must not alter what a superuser will own afterwards.
  * TimescaleDB becomes a superuser to pass a constraint on to its chunks.
@@ -207,6 +220,8 @@ neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree,
 		neon_hold_signals();	/* the end of this statement's own transaction releases them */
 	else if (IsA(statement, CreateTableSpaceStmt) && !neon_regress_test_mode)
 		refuse("CREATE TABLESPACE", "Data of a compute lives in the storage, not in directories.");
+	if (waits_for_storage(statement))
+		neon_wait_for_storage();
 	neon_close_idle_sessions(statement);
 	run_statement(&call, statement);
 	neon_note_session_statement(statement);

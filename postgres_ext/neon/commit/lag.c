@@ -177,6 +177,8 @@ neon_executor_start(QueryDesc *query, int flags)
 #define WRITERS(each) \
 	each(pg_logical_emit_message_text) \
 	each(pg_logical_emit_message_bytea) \
+	each(pg_current_xact_id) \
+	each(pg_notify) \
 	each(nextval_oid) \
 	each(setval_oid) \
 	each(setval3_oid) \

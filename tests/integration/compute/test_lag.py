@@ -117,6 +117,19 @@ WRITERS = {
     "delete in a CTE": "with unread as (delete from roomy where id % 3 = 1) select",
     "merge": "explain analyze merge into roomy using (select) one on true when matched then delete",
 }
+#: Each writes little WAL, but a loop can repeat it without making any relation longer.
+SMALL_WRITERS = [
+    "grant select on t to public",
+    "begin; lock t; commit",
+    "notify a",
+    "select pg_notify('a', 'b')",
+    "select txid_current()",
+]
+#: What pg_dump and an operator need while the storage lags.
+NEVER_HELD = [
+    "begin; lock t in access share mode; commit",
+    "alter system set neon.max_replication_flush_lag = '1MB'",
+]
 
 
 def test_what_pageservers_have_in_memory_only_is_bounded() -> None:
@@ -152,6 +165,17 @@ def test_what_pageservers_have_in_memory_only_is_bounded() -> None:
             positions.open("r+b").write(struct.pack("=QQ", lsn + (1 << 40), 0))
             load.join(30)
             assert not load.is_alive(), f"the {name} does not go on"
+        positions.open("r+b").write(struct.pack("=QQ", 0x100, 0))
+        for statement in SMALL_WRITERS:
+            with compute.connect() as session:
+                session.execute("set statement_timeout = '300ms'")
+                with pytest.raises(psycopg.errors.QueryCanceled):
+                    session.execute(statement)
+        with compute.connect() as session:
+            session.execute("set statement_timeout = '30s'")
+            for statement in NEVER_HELD:
+                session.execute(statement)
+        positions.open("r+b").write(struct.pack("=QQ", 1 << 40, 0))
         assert compute.query("select count(*) from t") == [(4_000,)]
         (plan,) = compute.query("explain (analyze, format json) delete from t")[0][0]
         assert plan["Plan"]["Plans"][0]["Actual Rows"] == 4_000
