@@ -20,12 +20,14 @@ from collections.abc import Iterator
 from tests.benchmarks.versus import clients
 from tests.benchmarks.versus.ours import Ours
 from tests.benchmarks.versus.patroni import Patroni
-from tests.benchmarks.versus.site import DISKS, UNLIMITED, wait_until_quiet
+from tests.benchmarks.versus.site import DISKS, UNLIMITED
 from tests.stories.cluster import say
 
 _STEADY = 0.8  #: the share of its highest rate at which the peer's queue does not grow
 _COMMIT = "INSERT INTO pgbench_history VALUES (1, 1, 1, 1)"
 _CACHED_READ = "\\set aid random(1, 100000)\nSELECT abalance FROM pgbench_accounts WHERE aid = :aid"
+#: A sequential scan would not fill the shared buffers.
+_WARM_UP = "SET enable_seqscan = off; SET enable_bitmapscan = off; SELECT sum(abalance) FROM pgbench_accounts WHERE aid > 0"
 _FAILOVER = "from a power loss to the next commit, s"
 Figures = dict[str, float]
 
@@ -41,7 +43,7 @@ def _writes(side, disk: str, work) -> clients.Result:
     """Run from a settled state, and print what each transaction has cost."""
     side.throttle(UNLIMITED)
     side.settle()
-    wait_until_quiet()
+    side.rest()
     side.throttle(DISKS[disk])
     before, result = side.written(), work()
     costs = (
@@ -65,7 +67,7 @@ def _pgbench(side, login, options, peers: Figures) -> Iterator[tuple[str, float]
 def _power_loss_s(side, times: int) -> float:
     pauses = []
     for _ in range(times):
-        side.throttle(UNLIMITED)
+        side.rest()
         login, primary = side.login(), side.primary()
         side.throttle(DISKS["fast"])
         clients.pgbench(login, 5, "--rate=200")
@@ -83,8 +85,9 @@ def _measure(side, options, peers: Figures) -> Iterator[tuple[str, float]]:
     clients.load_pgbench(login := side.login(), options.gigabytes)
     side.settle()
     side.back_up()
+    login.sql(_WARM_UP)
     say(f"loaded {login.sql('SELECT pg_size_pretty(pg_database_size(current_database()))')[0][0]}")
-    wait_until_quiet()
+    side.rest()
     side.throttle(DISKS["fast"])
     yield "cached reads a second", _script(login, _CACHED_READ, 15, clients.CLIENTS).rate
     yield "one client's commit, median, ms", _script(login, _COMMIT, 15, 1).median_ms
@@ -96,15 +99,16 @@ def _measure(side, options, peers: Figures) -> Iterator[tuple[str, float]]:
         pause_s = _power_loss_s(side, options.failovers)
     yield f"{_FAILOVER}, the peer at its fastest", pause_s
     login = side.login()
-    side.throttle(DISKS["fast"])
     for name, work, *more in (
         ("a developer's copy", side.developers_copy),
         ("a restore to a time", side.restore, moment),
         ("a new replica", side.new_replica),
     ):
         with side.room_for_a_copy():
+            side.rest()
+            side.throttle(DISKS["fast"])
             yield f"{name}, to its first row, s", clients.timed(work, login, *more)
-    side.throttle(UNLIMITED)
+            side.throttle(UNLIMITED)
     if options.tpcc_gigabytes:
         (login := side.login()).sql("DROP TABLE pgbench_accounts")
         clients.load_tpcc(login, options.tpcc_gigabytes)

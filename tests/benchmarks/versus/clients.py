@@ -73,19 +73,23 @@ def load_pgbench(login: Login, gigabytes: float) -> None:
 
 
 def pgbench(login: Login, seconds: int, *options: str, clients: int = CLIENTS) -> Result:
-    """With ``--rate``, a transaction's time counts from the moment at which it was due."""
+    """With ``--rate``, a transaction's time counts from the moment at which it was due.
+
+    The percentiles omit the first tenth of the run, in which new sessions fill their caches.
+    """
     with tempfile.TemporaryDirectory() as logs:
         command = ["pgbench", "-nl", "-Mprepared", f"-c{clients}", "-j2", f"-T{seconds}", *options, login.uri]
         subprocess.run(command, cwd=logs, check=True, stdout=subprocess.DEVNULL)
-        times_ms, by_second = [], Counter()
+        times_ms, by_second, warm_at = [], Counter(), time.time() - 0.9 * seconds
         for log in Path(logs).iterdir():
             with log.open() as lines:
                 for _, _, microseconds, _, second, *_ in map(str.split, lines):
-                    times_ms.append(int(microseconds) / 1000)
                     by_second[int(second)] += 1
+                    if int(second) >= warm_at:
+                        times_ms.append(int(microseconds) / 1000)
     percentiles = statistics.quantiles(times_ms, n=100)
     slowest = min(by_second[second] for second in range(min(by_second) + 1, max(by_second)))
-    return Result(len(times_ms), len(times_ms) / seconds, percentiles[49], percentiles[98], slowest)
+    return Result(by_second.total(), by_second.total() / seconds, percentiles[49], percentiles[98], slowest)
 
 
 def install_tpcc() -> None:

@@ -71,6 +71,11 @@ class Site(Cluster):
         self.shell(host, 'mkdir -p "${1%/*}"; printf %s "$2" > "$1"', path, text)
 
     def throttle(self, disk: Disk) -> None:
+        # Discards keep the images small, but they stall a loop device as they stall no real disk.
+        for home in map(self._home_of, SERVERS):
+            subprocess.run(["mount", "-o", f"remount,{'no' if disk.iops else ''}discard", home], check=True)
+            if not disk.iops:
+                subprocess.run(["fstrim", home], check=True)
         limits = {"iops": disk.iops, "bps": disk.megabytes << 20}
         for device in self._devices:
             number = (device / "dev").read_text().strip()
@@ -81,6 +86,11 @@ class Site(Cluster):
                     else:
                         (_V2.parent / "cgroup.subtree_control").write_text("+io")
                         (_V2 / "io.max").write_text(f"{number} {way[0]}{unit}={limit or 'max'}")
+
+    def rest(self) -> None:
+        """Lift the limits, and wait until the hosts have finished what earlier work has left."""
+        self.throttle(UNLIMITED)
+        _wait_until_quiet()
 
     def written(self) -> list[tuple[int, int]]:
         """Return the number of writes and their bytes so far, for each server's disk."""
@@ -101,7 +111,7 @@ class Site(Cluster):
                 os.setns(ours, os.CLONE_NEWNET)
 
 
-def wait_until_quiet() -> None:
+def _wait_until_quiet() -> None:
     """Wait until compaction, uploads and writeback have ended, and the machine is idle for three quarters of two seconds."""
 
     def ticks() -> list[int]:
