@@ -13,9 +13,10 @@
 
 #define PAGE_BYTES 8192
 
-/* A longer history of a page is read whole, and read/reconstruct.py applies it in pieces. */
+/* A longer history is too much for a redo helper.  Unless it can be applied inline, read/reconstruct.py applies it in pieces. */
 #define HISTORY_ROWS_MAX (1 << 18)
 #define HISTORY_BYTES_MAX (16 << 20)
+#define INLINE_FACTOR 16		/* a history that is this many times as long fills an open layer of the default size */
 
 __extension__ typedef unsigned __int128 Key;
 
@@ -58,8 +59,16 @@ typedef struct History
 	uint64_t	era_last_lsn;	/* up to where that era was searched */
 	uint32_t	later_rows;		/* those of later eras */
 	bool		whole;			/* it takes rows of any kind and number, not only what threads can apply */
+	bool		may_be_long;	/* no connection's thread is held up while a long history is applied inline */
 	enum Extent extent;
 } History;
+
+/* Whether a history of this size is longer than so many times the limits. */
+static inline bool
+history_exceeds(uint64_t rows, uint64_t bytes, uint64_t factor)
+{
+	return rows > factor * HISTORY_ROWS_MAX || bytes > factor * HISTORY_BYTES_MAX;
+}
 
 /* Whether a row of this kind needs an older one. */
 static inline bool
@@ -112,7 +121,7 @@ hash_key(Key key)
 static inline Found
 history_add(History *history, Row row)
 {
-	bool		too_long = history->count == HISTORY_ROWS_MAX || history->bytes + row.length > HISTORY_BYTES_MAX;
+	bool		too_long = history_exceeds(history->count + 1, history->bytes + row.length, history->may_be_long ? INLINE_FACTOR : 1);
 
 	INVARIANT(history->count == 0 || row.lsn <= history->rows[history->count - 1].lsn);
 	if (!history->whole && (row.kind == KIND_NATIVE || too_long))

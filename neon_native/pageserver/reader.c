@@ -194,6 +194,8 @@ request_redo(Reader *reader, Read *read, const CacheEntry *base)
 			timeline_remember(reader->timeline, read, history->rows[0].lsn);
 		return;
 	}
+	if (history_exceeds(history->count, history->bytes, 1))
+		return;
 	if (reader->waiting == 0 && !redo_pool_has_helper(redo_of(reader)))
 	{
 		if (reader->call != NULL)
@@ -354,6 +356,7 @@ timeline_read(const Timeline *timeline, Call *call, Read *reads, size_t count, b
 
 	reader_begin(&reader, timeline, call, remembers);
 	reader.stored = stored;
+	reader.history.may_be_long = call != NULL;
 	reader_read(&reader, reads, count);
 	reader_end(&reader);
 }

@@ -1,9 +1,11 @@
 """A read in C asks for what it lacks: blocks in the bucket, an ancestor's WAL, a history that it cannot apply."""
 
 import asyncio
+import ctypes
 import dataclasses
 import random
 import struct
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -19,6 +21,7 @@ from neon_services.pageserver.layers.values import IMAGE, NATIVE, WAL, ValueBatc
 from neon_services.pageserver.read.ancestry import keys_in_range
 from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.timeline.timeline import Timeline, TimelineResources
+from neon_services.wal import redo_for_threads
 from tests.harness import seeds
 from tests.unit.pageserver.page_service.thread_fixtures import (
     BLOCKS,
@@ -93,6 +96,26 @@ async def test_no_read_searches_in_python(tmp_path, monkeypatch):
         monkeypatch.delattr("simulation.page_search.Search")
         assert await timeline.get_many(*zip(key, aux, (hi, lo), strict=True), lsn) == [b"abbb", large, *expected]
         assert [isinstance(value, bytes) for value in await branch.get_many(*zip(key, aux, strict=True), lsn)] == [True, False]
+
+
+@pytest.mark.parametrize("is_inline", [True, False])
+async def test_a_very_long_history_is_applied_inline_or_else_in_pieces(tmp_path, monkeypatch, is_inline):
+    """It would exceed a helper's frame, and in pieces it takes ten times the CPU time."""
+    rng, page = random.Random(1), b"p" * 8192
+
+    @ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_void_p)
+    def inline_redo(_request, _body, out):
+        ctypes.memmove(out, page, len(page))
+        return is_inline
+
+    monkeypatch.setattr(redo_for_threads, "load_waldec", lambda _: SimpleNamespace(inline_redo=inline_redo))
+    async with thread_engine(tmp_path) as engine:
+        engine.pools.inline = True
+        timeline = await engine.make_timeline(rng)
+        hi, lo, _, _ = row(rng, TAG, 3, WAL)
+        lsn = write(timeline, [(hi, lo, WAL, b"\xff" + bytes(2039))] * 8300)
+        assert await timeline.get_many([hi], [lo], lsn) == ([page] if is_inline else await by_python(timeline, [3], lsn))
+        assert not engine.helpers
 
 
 async def test_a_read_keeps_its_layers_while_it_waits_for_the_bucket(tmp_path, monkeypatch):
