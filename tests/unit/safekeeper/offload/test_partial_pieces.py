@@ -29,7 +29,7 @@ from neon_services.safekeeper.offload.tasks import Offload
 from neon_services.storage_scrubber.wal import check_wal
 from tests.harness.s3_store import Store, slow_bucket
 from tests.harness.waiting import eventually
-from tests.releases import RELEASES, released_tree
+from tests.releases import LAST_RELEASE, RELEASES, released_tree
 from tests.unit.safekeeper.offload.support import SEGMENT, START, World, back_up_partial, evicted, idle_world, new_host, wal_of
 from tests.unit.safekeeper.timeline_support import TTID, Clock, Leader
 from tests.unit.safekeeper.walmaker import WalMaker
@@ -225,3 +225,24 @@ async def test_an_upgrade_continues_the_objects_of_a_release_and_a_rollback_repl
         ours = set(world.bucket.objects())
         assert theirs <= ours and len(ours) == len(theirs) + 2
         await check_restore(world, f"from both {term}")
+
+
+@pytest.mark.long
+async def test_a_rollback_replaces_an_object_that_skips_pages_and_an_upgrade_continues_that(tmp_path: Path) -> None:
+    start = START + SEGMENT // 2
+    world = World(tmp_path, 0, start=start)
+    await write(world)
+    assert ["_skip" in name for name in world.bucket.objects()] == [True]
+    world.append(world.wal.record(1000).end)
+    world.save()
+    released = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", RELEASED_UPLOAD, tmp_path, cwd=released_tree(LAST_RELEASE)
+    )
+    assert await released.wait() == 0
+    world.reboot()
+    world.lead(2)
+    await write(world)
+    assert ["_skip" in name for name in world.bucket.objects()] == [False, False]
+    timelines = new_host(world)
+    assert await restore(timelines, TTID, NO_MEMBERSHIP, start, sync=False) == world.wal.end
+    assert await wal_of(timelines.get(TTID), start, world.wal.end) == world.wal.slice(start, world.wal.end)
