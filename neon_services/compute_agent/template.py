@@ -24,7 +24,7 @@ from pathlib import Path
 from neon_services.compute_agent import log_files, sandbox
 from neon_services.compute_agent.processes import name_process
 from neon_services.compute_host import hangs
-from neon_services.compute_host.forking import become, close_descriptors, retitle
+from neon_services.compute_host.forking import become, close_descriptors, retitle, share_objects
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import server_version_text
 from neon_services.ground.process import die_with_parent
@@ -181,7 +181,7 @@ def main() -> int:
         importlib.import_module(name)
     program.build_parser()  # compiles argparse's patterns
     gc.collect()
-    gc.freeze()  # a collection in a child would copy the memory that it shares
+    share_objects()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for children: the agent sees their end by itself
     requests = socket.socket(fileno=os.dup(0))
     own_pid = os.getpid()

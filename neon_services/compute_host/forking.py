@@ -11,7 +11,36 @@ import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from types import CodeType
 from typing import NoReturn
+
+from neon_services.ground.process import give_back_free_memory
+
+
+def share_objects() -> None:
+    """Keep all present objects for good, so that forked children can use them without copying their memory.
+
+    A collection writes to each object that it visits, and each use of an object writes its reference count, unless the object
+    is immortal (PEP 683). Python has no function that makes it so, and this therefore gives each object the count of ``None``.
+    """
+    origin, immortal = id(None), sys.getrefcount(None)
+    words = ctypes.cast(origin, ctypes.POINTER(ctypes.c_uint32))
+    # This is false before Python 3.12, and in builds whose objects do not begin with their count.
+    is_possible = immortal >= 1 << 31 and words[0] == immortal
+    found = gc.get_objects() if is_possible else []
+    while found:
+        marked, hidden = list[object](), list[object]()
+        for one in found:
+            if sys.getrefcount(one) < 1 << 31:
+                words[(id(one) - origin) // 4] = immortal
+                marked.append(one)
+                if type(one) is CodeType:  # the collector skips what code refers to, and keys that are strings
+                    hidden += [one.co_consts, one.co_names]
+                elif type(one) is dict:
+                    hidden += one
+        found = gc.get_referents(*marked) + hidden
+    gc.freeze()
+    give_back_free_memory()
 
 
 def close_descriptors() -> None:
