@@ -61,7 +61,7 @@ from neon_services.compute_host.writeback import WritebackWatch
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import COMPUTE, library_path
 from neon_services.ground.lsn import Lsn, format_lsn
-from neon_services.ground.process import notify_systemd
+from neon_services.ground.process import give_back_free_memory, notify_systemd
 from neon_services.protocols.aux_files import HOT_PAGES
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import REBUILD_SETTING
@@ -460,6 +460,7 @@ class ComputeNode:
         log.info(
             "running%s; start took %s", " on parked files" if self.times.adopted else "", json.dumps(self.times.describe())
         )
+        give_back_free_memory()  # the buffers of the basebackup are not needed again
 
     def _leave_sources_archive_alone(self) -> bool:
         """Drop ALTER SYSTEM's archive settings at a takeover, and return whether there were any.

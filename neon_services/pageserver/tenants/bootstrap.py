@@ -93,12 +93,13 @@ class Templates:
 
         Raises the errors of ``bootstrap_timeline``.
         """
+        if stored := await asyncio.to_thread(_find_stored, pg_bin_dir, pg_version):
+            # Reading it again takes milliseconds, and keeping it 8 MB. A thread's heap would never give that memory back.
+            return Template.parse(stored.read_bytes())
         async with self._making:
             stamp = [time.time() // _TEMPLATE_LIFE_S, *(path.stat().st_ctime for path in _inputs(pg_bin_dir))]
             if pg_bin_dir not in self._made or self._made[pg_bin_dir][0] != stamp:
-                stored = await asyncio.to_thread(_read_stored, pg_bin_dir, pg_version)
-                template = stored or await _make_template(pg_bin_dir, pg_version, work_dir, with_image=True)
-                self._made[pg_bin_dir] = stamp, template
+                self._made[pg_bin_dir] = stamp, await _make_template(pg_bin_dir, pg_version, work_dir, with_image=True)
                 give_back_free_memory()
             return self._made[pg_bin_dir][1]
 
@@ -120,11 +121,11 @@ def _stored_path(pg_bin_dir: Path, pg_version: int) -> Path:
     return lib_dir() / "initdb" / f"{pg_version}-{digest.hexdigest()[:32]}"
 
 
-def _read_stored(pg_bin_dir: Path, pg_version: int) -> Template | None:
+def _find_stored(pg_bin_dir: Path, pg_version: int) -> Path | None:
     if not (lib_dir() / "initdb").exists():
         return None
     path = _stored_path(pg_bin_dir, pg_version)
-    return Template.parse(path.read_bytes()) if path.exists() else None
+    return path if path.exists() else None
 
 
 async def store_template(pg_bin_dir: Path, pg_version: int) -> None:

@@ -79,7 +79,7 @@ async def test_timelines_of_one_template_are_whole_and_have_their_own_identity(
         assert await made.relations.relation_sizes(made.last_record_lsn) == await timeline.relations.relation_sizes(
             timeline.last_record_lsn
         )
-    assert len(identities) == 4 and len(templates._made) == 1
+    assert len(identities) == 4 and len(templates._made) == (0 if is_stored else 1)
     if is_stored:
         (base / "status").write_text("another locale was installed")
         monkeypatch.setattr(bootstrapping, "_SYSTEM_FILES", (*bootstrapping._SYSTEM_FILES, base / "status"))
