@@ -10,11 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from psycopg import sql
-
 from neon_services.protocols.collations import IN_USE
 from neon_services.protocols.follow import Consent, Survey, changes_answers
-from neon_services.source import databases, logins
 from neon_services.source.consent import judge_source
 
 #: Runs statements, one on each line, in a database.
@@ -35,11 +32,6 @@ ALTER DATABASE {0} REFRESH COLLATION VERSION;
 UPDATE pg_collation SET collversion = pg_collation_actual_version(oid) WHERE collversion IS NOT NULL
     AND collencoding IN (-1, pg_char_to_encoding(getdatabaseencoding()))
 """
-
-
-def _line(statement: str, *parts: sql.Composable) -> str:
-    """Format a statement as one line, because single-user mode ends a statement at the end of its line."""
-    return sql.SQL(" ".join(statement.split())).format(*parts).as_string() + "\n"
 
 
 @dataclass(slots=True)
@@ -65,11 +57,19 @@ class BackupChecks:
 
     def apply(self, data: Path, run: Run) -> str:
         """Check the recovered cluster and adapt it for the import. Return why the import is refused, or an empty string."""
+        # These load psycopg, which is large, and which nothing else in the pageserver needs.
+        from psycopg import sql
+
+        from neon_services.source import databases, logins
+
+        def line(statement: str, *parts: sql.Composable) -> str:
+            """Format a statement as one line, because single-user mode ends a statement at the end of its line."""
+            return sql.SQL(" ".join(statement.split())).format(*parts).as_string() + "\n"
 
         def rows(query: str, database: str = "template1") -> list[list[Any]]:
             path = data.with_name("rows")
             as_hex = f"SELECT encode(convert_to(coalesce(json_agg(t), '[]')::text, 'UTF8'), 'hex') FROM ({query}) t"
-            run(database, _line("COPY ({}) TO {}", sql.SQL(" ".join(as_hex.split())), sql.Literal(str(path))))
+            run(database, line("COPY ({}) TO {}", sql.SQL(" ".join(as_hex.split())), sql.Literal(str(path))))
             found: list[list[Any]] = json.loads(
                 bytes.fromhex(path.read_text()), object_pairs_hook=lambda row: [v for _, v in row]
             )
@@ -88,10 +88,10 @@ class BackupChecks:
             return refusal
         self.warnings += warnings
         for name in dict.fromkeys(outdated):
-            run(name, "".join(_line(one, sql.Identifier(name)) for one in _REBUILD.split(";")))
+            run(name, "".join(line(one, sql.Identifier(name)) for one in _REBUILD.split(";")))
         holders = sql.Literal([*found.admitted, *self.consent.allow_login])
-        statements = _line("UPDATE pg_authid SET rolpassword = NULL WHERE rolname <> ALL({}::text[])", holders)
+        statements = line("UPDATE pg_authid SET rolpassword = NULL WHERE rolname <> ALL({}::text[])", holders)
         if self._settings:
-            statements += _line(_ADD_SETTINGS, sql.Literal([f"{name}={value}" for name, value in self._settings.items()]))
+            statements += line(_ADD_SETTINGS, sql.Literal([f"{name}={value}" for name, value in self._settings.items()]))
         run("template1", statements)
         return ""

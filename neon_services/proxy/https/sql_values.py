@@ -4,14 +4,18 @@ import json
 import math
 from typing import Any
 
-from psycopg.postgres import types as _types
-
 from neon_services.proxy.https.data_rows import AS_BOOLEAN, AS_INTEGER, AS_STRING
 
-_BOOL, _JSON = 16, (114, 3802)
+_BOOL, _TEXT, _JSON = 16, 25, (114, 3802)
 _INTEGERS, _FLOATS = (21, 23), (700, 701)  # an int8 does not fit into JavaScript's numbers
-_BOX_ARRAY = 1020  # the only one whose elements are not separated by commas
-_ELEMENT = {known.array_oid: known.oid for known in _types if known.array_oid and known.array_oid != _BOX_ARRAY}
+#: Postgres's built-in arrays whose elements stay text. That of boxes is left out, because commas do not separate its elements.
+_TEXT_ARRAYS = (
+    "143 271 629 651 719 775 791 1001 1002 1003 1006 1008 1009 1010 1011 1012 1013 1014 1015 1016 1017 1018 1019 1027 1028 "
+    "1034 1040 1041 1115 1182 1183 1185 1187 1231 1270 1561 1563 2201 2207 2208 2209 2210 2211 2287 2949 2951 3221 3643 "
+    "3644 3645 3735 3770 3905 3907 3909 3911 3913 3927 4073 4090 4097 4192 6150 6151 6152 6153 6155 6157 6442 6491"
+)
+_ELEMENT = {199: 114, 1000: 16, 1005: 21, 1007: 23, 1021: 700, 1022: 701, 3807: 3802}
+_ELEMENT |= dict.fromkeys(map(int, _TEXT_ARRAYS.split()), _TEXT)
 
 
 def to_text(value: Any) -> str | None:

@@ -5,8 +5,9 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from psycopg.postgres import types
 
-from neon_services.proxy.https.sql_values import to_json, to_text
+from neon_services.proxy.https.sql_values import is_nested, to_json, to_text
 
 TEXT_ARRAY, INT4_ARRAY, INT8_ARRAY, JSONB_ARRAY, BOOL_ARRAY = 1009, 1007, 1016, 3807, 1000
 
@@ -67,3 +68,11 @@ def test_any_text_is_read_or_refused(text: str, oid: int) -> None:
         to_json("{" + text, oid)
     except (ValueError, IndexError):
         pass
+
+
+def test_the_built_in_arrays_are_those_that_psycopg_knows() -> None:
+    for known in types:
+        if known.array_oid and known.delimiter == ",":
+            assert to_json("{1}", known.array_oid) == [to_json("1", known.oid)], known.name
+            assert type(to_json("{1}", known.array_oid)[0]) is type(to_json("1", known.oid)), known.name
+    assert not is_nested(types["box"].array_oid)
