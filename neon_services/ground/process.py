@@ -97,6 +97,10 @@ class PidFile:
         os.ftruncate(self._descriptor, 0)
         os.pwrite(self._descriptor, f"{os.getpid()}\n".encode(), 0)
 
+    def keep_through_exec(self) -> None:
+        """Keep the lock when this process executes another program."""
+        os.set_inheritable(self._descriptor, True)
+
     def _is_there(self) -> bool:
         try:
             return os.path.samestat(self._path.stat(), os.fstat(self._descriptor))

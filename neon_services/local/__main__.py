@@ -5,12 +5,9 @@ It stays in the foreground until Ctrl-C. The next start continues with the same 
 """
 
 import argparse
-import contextlib
-import errno
 import ipaddress
 import os
 import shutil
-import signal
 import subprocess
 import sys
 import time
@@ -18,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from neon_services import __version__
-from neon_services.ground.errors import ConfigError, NeonError
+from neon_services.ground.errors import NeonError
 from neon_services.ground.process import PidFile, adopt_orphans
 from neon_services.local import extensions as local_extensions
 from neon_services.local import postgres_env, services
@@ -26,20 +23,9 @@ from neon_services.local.default_project import FREE_MB_MIN
 from neon_services.local.directory import path_for_sockets, prepare_directory
 from neon_services.local.libraries import compile_libraries
 from neon_services.local.local_cluster import LocalCluster
-from neon_services.local.processes import (
-    AS_USER,
-    DEFAULT_DATA,
-    IN_CLONE,
-    LIBRARIES,
-    REPOSITORY,
-    USER,
-    ServiceFailed,
-    end_leftovers,
-    kill_descendants,
-)
+from neon_services.local.processes import AS_USER, DEFAULT_DATA, IN_CLONE, LIBRARIES, REPOSITORY, USER, end_leftovers
+from neon_services.local.supervisor import owning_descendants, report
 from neon_services.protocols.extensions import check_names
-
-_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -119,24 +105,6 @@ def drop_old_caches(data: Path) -> None:
             shutil.rmtree(cache)
 
 
-def serve(cluster: LocalCluster, began: float) -> None:
-    """Start the cluster, and stop it at a signal or a failure. Raises NeonError or KeyboardInterrupt."""
-    try:
-        cluster.start()
-        print(f"ready after {time.monotonic() - began:.1f} s\n{cluster.describe()}")
-        raise ServiceFailed(cluster.wait())
-    finally:
-        cause = sys.exception()
-        with contextlib.suppress(OSError):  # the terminal may be gone
-            print("\nstopping")
-        try:
-            cluster.stop()
-        except NeonError as error:
-            if isinstance(cause, Exception):
-                raise NeonError(f"{cause}\n{error}") from error
-            raise
-
-
 def run(
     data: Path,
     cache_limit_mb: int = 0,
@@ -167,22 +135,19 @@ def run(
         print("stopped the processes left by an earlier run")
     drop_old_caches(data)
     adopt_orphans()
-    try:
-        for number in _STOP_SIGNALS:
-            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup means to go on
-                signal.signal(number, signal.default_int_handler)
+    with owning_descendants():
         cluster = LocalCluster(data, majors, cache_limit_mb, wanted, listen)
         cluster.control.process.argv += [f"--extensions={','.join(enabled)}"] if enabled else []
         if oidc_config is not None:
             cluster.enable_sign_in(oidc_config)
         with path_for_sockets(data) as short:
             cluster.control.agent.argv += [f"--workdir={short / 'compute_agent'}"]
-            serve(cluster, began)
-    finally:
-        for number in _STOP_SIGNALS:
-            signal.signal(number, signal.SIG_IGN)
-        kill_descendants()
-        del lock
+            with cluster.supervisor.stopping():
+                cluster.start()
+                print(f"ready after {time.monotonic() - began:.1f} s\n{cluster.describe()}")
+                cluster.show_log()
+                lock.keep_through_exec()
+                cluster.supervisor.shrink(link=None if short == data else short)
 
 
 def main() -> int:
@@ -214,10 +179,7 @@ def main() -> int:
     except KeyboardInterrupt:
         return 0
     except (NeonError, OSError, subprocess.TimeoutExpired) as error:
-        is_full = isinstance(error, OSError) and error.errno == errno.ENOSPC
-        advice = f": make room on the volume of {arguments.data}" if is_full else ""
-        print(f"error: {error}{advice}", file=sys.stderr)
-        return 2 if isinstance(error, ConfigError) else 1
+        return report(error, arguments.data)
     return 0
 
 

@@ -8,55 +8,28 @@ import gc
 import importlib
 import json
 import os
-import select
 import socket
-import subprocess
 import sys
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
-from neon_services.compute_host.forking import become, close_descriptors, retitle
+from neon_services.compute_host.forking import become, close_descriptors, retitle, share_objects
 from neon_services.ground import linux
 from neon_services.ground.errors import NeonError
 from neon_services.ground.process import die_with_parent, name_thread
-from neon_services.local.processes import Child, Process, execute
+from neon_services.local.processes import Child, Forked, Process, execute, wait_for_end
 
 #: What several services import. No module of a service may be here, because its metrics would appear in all services.
 _SHARED = {
-    "": "aiohttp.web crc32c grpc isal.isal_zlib msgspec numpy prometheus_client.core psycopg tarfile uvloop zstandard",
+    "": "aiohttp.web crc32c grpc isal.isal_zlib msgspec numpy prometheus_client.core tarfile uvloop zstandard",
     "neon_services.ground.": "auth disk_gate http_access openapi remote_storage supervision",
     "neon_services.protocols.": "branch_copy broker_client catalogs collations differences extensions follow health links "
     "page_keys pgclient pgserver replication_stream row_history safekeeper_messages usage",
-    "neon_services.source.": "consent databases logins settings",
     "neon_services.wal.": "control_data decoder framing record_kinds xact",
 }
 _MESSAGE_BYTES = 1 << 20
 _ROOM_FOR_TITLES = " " * 8192  # a service's command line replaces this argument
-
-
-class Forked:
-    """A child of this process that ``subprocess`` has not started."""
-
-    def __init__(self, pid: int) -> None:
-        self.pid = pid
-        self._code: int | None = None
-
-    def poll(self) -> int | None:
-        if self._code is None and (ended := os.waitpid(self.pid, os.WNOHANG))[0]:
-            self._code = os.waitstatus_to_exitcode(ended[1])
-        return self._code
-
-    def wait(self, timeout: float | None = None) -> int:
-        if self._code is None:
-            _wait_for_end(linux.pidfd_open(self.pid), timeout)
-        if (code := self.poll()) is None:
-            raise subprocess.TimeoutExpired(str(self.pid), timeout or 0)
-        return code
-
-    def send_signal(self, sig: int) -> None:
-        if self.poll() is None:
-            os.kill(self.pid, sig)
 
 
 class ForkServer:
@@ -85,16 +58,9 @@ class ForkServer:
         self._process.wait()
 
 
-def _wait_for_end(pidfd: int, timeout_s: float | None = None) -> None:
-    try:
-        select.select([pidfd], [], [], timeout_s)
-    finally:
-        os.close(pidfd)
-
-
 def _run(argv: list[str], directory: str, owner: int, go_between: int) -> int:
     """Set up the forked child, and run the service in it."""
-    _wait_for_end(go_between)  # the kernel would otherwise send the signal when that one ends
+    wait_for_end(go_between)  # the kernel would otherwise send the signal when that one ends
     die_with_parent(owner, "KILL")()
     close_descriptors()
     os.setsid()
@@ -128,7 +94,7 @@ def main() -> None:
     for package, names in _SHARED.items():
         for name in names.split():
             importlib.import_module(package + name)
-    gc.freeze()  # a collection in a child would copy the memory that it shares
+    share_objects()
     while (request := socket.recv_fds(requests, _MESSAGE_BYTES, 3))[0]:
         reader, writer = os.pipe()
         if (go_between := os.fork()) == 0:

@@ -1,9 +1,6 @@
 """The processes of one neon-local directory: how they start and stop, and what the user is told about them."""
 
-import contextlib
-import os
 import shlex
-import subprocess
 import sys
 import time
 import urllib.error
@@ -22,10 +19,10 @@ from neon_services.local.fork_server import ForkServer
 from neon_services.local.postgres_env import PostgresEnv
 from neon_services.local.processes import Process, ServiceFailed, write_private
 from neon_services.local.state import PORTS, choose_ports, claim, read_state
+from neon_services.local.supervisor import Supervisor
 from neon_services.local.tokens import Tokens
 from neon_services.protocols.oidc_settings import read_oidc_settings
 
-_STOP_TIMEOUT_S = 60.0
 _OIDC_COPY = "control_plane-oidc.json"  # the services' user may be unable to read the original
 
 
@@ -70,7 +67,8 @@ class LocalCluster(Cluster):
             self._listen_on(listen)
         if wanted is not None and wanted.public_port:
             self.control.process.argv += [f"--proxy-port={wanted.public_port}"]
-        self.started: list[Process] = []
+        first = [self.control.agent, self.control.proxy, self.control.process]
+        self.supervisor = Supervisor(data, first, {safekeeper.process: safekeeper.url for safekeeper in self.safekeepers})
         self.uri = self._console_key = ""
 
     def _listen_on(self, host: str) -> None:
@@ -101,7 +99,7 @@ class LocalCluster(Cluster):
         for note in self._wanted.notes if self._wanted else ():
             print(f"note: {note}")
         self._start_services()
-        if refusal := self._wal_refusal():
+        if refusal := self.supervisor.wal_refusal():
             raise ConfigError(f"Postgres cannot start, because {refusal}: make room on the volume of {self.base}")
         self._wait_for_tenants()
         print(f"starting Postgres {self.major}")
@@ -116,6 +114,11 @@ class LocalCluster(Cluster):
                 f"again, and meanwhile run: neon-admin --data {shlex.quote(str(self.base))} recover"
             ) from error
         self._forks.close()
+
+    def show_log(self) -> None:
+        """Copy the log of the default project's Postgres to the output from now on."""
+        if self._default is not None:
+            self._default.show_log()
 
     def _start_services(self) -> None:
         """Start the services side by side, and wait until all answer. The proxy of a default project is left for later."""
@@ -168,53 +171,8 @@ class LocalCluster(Cluster):
     def _start(self, process: Process) -> None:
         if process.log.exists():
             process.log.replace(process.log.with_suffix(".log.old"))
-        self.started.append(process)
+        self.supervisor.started.append(process)
         process.start(self._forks.spawn)
-
-    def wait(self) -> Process:
-        """Wait until a service ends, and return it."""
-        if self._default is not None:
-            self._default.show_log()
-        while True:
-            pid = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT).si_pid  # type: ignore[union-attr]
-            for process in self.started:
-                if process.popen is not None and process.popen.pid == pid:
-                    return process
-            os.waitpid(pid, 0)  # an orphan of one of them
-
-    def _wal_refusal(self) -> str | None:
-        """Return why the safekeepers accept no WAL, or None. They share a disk, so the first answer counts."""
-        for safekeeper in self.safekeepers:
-            if safekeeper.process.running:
-                with contextlib.suppress(OSError):  # it is still starting, or hangs
-                    refusal: str | None = services.http("GET", f"{safekeeper.url}/v1/status", timeout=1)["wal_refused"]
-                    return refusal
-        return None
-
-    def _why_no_checkpoint(self) -> str | None:
-        """Return why the last checkpoint of Postgres would wait in vain, or None."""
-        processes = [safekeeper.process for safekeeper in self.safekeepers]
-        ended = [process.name for process in processes if process in self.started and not process.running]
-        return f"{' and '.join(ended)} ended" if 2 * len(ended) >= len(processes) else self._wal_refusal()
-
-    def stop(self) -> None:
-        """Stop everything, Postgres first: its last WAL goes to the safekeepers."""
-        if reason := self._why_no_checkpoint():
-            print(f"Postgres stops without a checkpoint, because {reason}. No commit is lost")
-            for process in self.started:
-                process.kill()
-            return
-        killed: list[str] = []
-        first = [self.control.agent, self.control.proxy, self.control.process]
-        for process in [*first, *(other for other in reversed(self.started) if other not in first)]:
-            if process.running:
-                try:
-                    process.stop(_STOP_TIMEOUT_S)
-                except subprocess.TimeoutExpired:
-                    process.kill()
-                    killed.append(f"{process.name} did not stop in {_STOP_TIMEOUT_S:g} s and was killed: see {process.log}")
-        if killed:
-            raise NeonError("; ".join(killed))
 
     def describe(self) -> str:
         """Return the text that tells the user how to connect and where to look."""

@@ -7,6 +7,7 @@ proves nothing: the kernel may have given it to somebody else since.
 import contextlib
 import hashlib
 import os
+import select
 import shutil
 import signal
 import subprocess
@@ -17,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
-from neon_services.ground import cores
+from neon_services.ground import cores, linux
 from neon_services.ground.durable import sync_directory
 from neon_services.ground.errors import NeonError
 
@@ -53,6 +54,38 @@ class Child(Protocol):
     def poll(self) -> int | None: ...
     def wait(self, timeout: float | None = None) -> int: ...
     def send_signal(self, sig: int) -> None: ...
+
+
+class Forked:
+    """A child of this process that ``subprocess`` has not started."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self._code: int | None = None
+
+    def poll(self) -> int | None:
+        if self._code is None and (ended := os.waitpid(self.pid, os.WNOHANG))[0]:
+            self._code = os.waitstatus_to_exitcode(ended[1])
+        return self._code
+
+    def wait(self, timeout: float | None = None) -> int:
+        if self._code is None:
+            wait_for_end(linux.pidfd_open(self.pid), timeout)
+        if (code := self.poll()) is None:
+            raise subprocess.TimeoutExpired(str(self.pid), timeout or 0)
+        return code
+
+    def send_signal(self, sig: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, sig)
+
+
+def wait_for_end(pidfd: int, timeout_s: float | None = None) -> None:
+    """Wait until the process ends or the time is up, and close the descriptor."""
+    try:
+        select.select([pidfd], [], [], timeout_s)
+    finally:
+        os.close(pidfd)
 
 
 #: Starts a program in a directory, with an environment and with the descriptors of its input, output and errors.

@@ -44,7 +44,7 @@ def is_free(port: int) -> bool:
 
 
 def claim(port: int) -> bool:
-    """Reserve the port until this process ends, and return whether it was free.
+    """Reserve the port until this program ends, and return whether it was free.
 
     The service binds it seconds later. Meanwhile an abstract Unix socket of its name keeps another neon-local from choosing it.
     """

@@ -1,5 +1,7 @@
 """Imports go downward only, between packages and within them; a service imports no other service."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -78,3 +80,17 @@ def test_no_cycles_between_the_rooms_of_a_package(package: str) -> None:
 def test_nothing_that_is_installed_imports_the_simulation_or_tests() -> None:
     for path in (REPOSITORY / "neon_services").rglob("*.py"):
         assert "import simulation" not in path.read_text() and "from simulation" not in path.read_text(), path
+
+
+@pytest.mark.parametrize(
+    ("module", "unneeded"),
+    [
+        ("pageserver.main", "botocore psycopg"),
+        ("proxy.main", "numpy psycopg"),
+        ("local.supervisor", "asyncio cryptography msgspec ssl"),
+    ],
+)
+def test_an_idle_process_holds_no_large_library_that_it_does_not_use(module: str, unneeded: str) -> None:
+    script = f"import sys, neon_services.{module}; print(*sys.modules)"
+    loaded = set(subprocess.check_output([sys.executable, "-c", script], text=True).split())
+    assert not loaded & set(unneeded.split())
