@@ -367,13 +367,18 @@ class FollowWork:
                 raise Refused(422 if refusal else 423, reason)
             lacking = "later commits and the unlogged rows" if follow.is_logical else "later commits"
             warnings.insert(0, f"the cutover was forced, so {lacking} of the source are not here ({reason})")
-        if not follow.is_logical and _has_jobs(project, follow):  # a client may skip the check, and jobs may change after it
-            settings = next((endpoint.pg_settings for endpoint in project.endpoints_of(follow.branch).values()), {})
-            if failure := await rehearse(services, project_id, follow, settings):
-                if not wish.force:
-                    raise Refused(422, f"{failure}. Start the source again and remove the cause, or force the cutover")
-                warnings.append(f"the cutover was forced, although {failure}")
+        warnings += await self._check_final_jobs(project_id, project, wish)
         return await self._switch(project_id, project, follow, warnings, is_forced=bool(reason))
+
+    async def _check_final_jobs(self, project_id: str, project: Project, wish: CutoverBody) -> list[str]:
+        """Rehearse a physical cutover with pg_cron again: a client may skip the check, and jobs may change after it."""
+        follow = _follow_of(project)
+        if follow.is_logical or not _has_jobs(project, follow):
+            return []
+        settings = next((endpoint.pg_settings for endpoint in project.endpoints_of(follow.branch).values()), {})
+        if (failure := await rehearse(self._services, project_id, follow, settings)) and not wish.force:
+            raise Refused(422, f"{failure}. Start the source again and remove the cause, or force the cutover")
+        return [f"the cutover was forced, although {failure}"] if failure else []
 
     async def _check(self, project_id: str, project: Project, wish: CutoverBody) -> list[str]:
         """Check the cutover, and return its warnings.
