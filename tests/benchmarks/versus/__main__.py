@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from tests.benchmarks.versus import clients
 from tests.benchmarks.versus.ours import Ours
 from tests.benchmarks.versus.patroni import Patroni
-from tests.benchmarks.versus.site import DISKS, UNLIMITED
+from tests.benchmarks.versus.site import DISKS, UNLIMITED, cpu_seconds
 from tests.stories.cluster import say
 
 _STEADY = 0.8  #: the share of its highest rate at which the peer's queue does not grow
@@ -45,12 +45,14 @@ def _writes(side, disk: str, work) -> clients.Result:
     side.settle()
     side.rest()
     side.throttle(DISKS[disk])
-    before, result = side.written(), work()
+    before, cpu_before, result = side.written(), cpu_seconds(), work()
+    spent = ((name, 1e6 * seconds / result.transactions) for name, seconds in (cpu_seconds() - cpu_before).most_common(12))
     costs = (
         f"{(writes - was[0]) / result.transactions:.2f} writes of {(size - was[1]) / result.transactions / 1000:.1f} kB"
         for was, (writes, size) in zip(before, side.written(), strict=True)
     )
     say(f"{disk} disks: {result}; each transaction cost the disks {', '.join(costs)}")
+    say(f"and these microseconds of CPU time: {', '.join(f'{name} {microseconds:.0f}' for name, microseconds in spent)}")
     return result
 
 

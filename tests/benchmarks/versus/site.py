@@ -4,7 +4,8 @@ import os
 import subprocess
 import tempfile
 import time
-from contextlib import ExitStack, contextmanager
+from collections import Counter
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -109,6 +110,17 @@ class Site(Cluster):
                 yield
             finally:
                 os.setns(ours, os.CLONE_NEWNET)
+
+
+def cpu_seconds() -> Counter[str]:
+    """Return the CPU time so far by the names of programs, with that of their ended children, and the machine's idle time."""
+    ticks = Counter(idle=sum(map(int, Path("/proc/stat").read_text().split()[4:6])))
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # its parent has its time now
+            name, _, rest = stat.read_text().partition("(")[2].rpartition(")")
+            name = "clients" if int(stat.parent.name) == os.getpid() else name.partition("/")[0]
+            ticks[name] += sum(map(int, rest.split()[11:15]))
+    return Counter({name: count / os.sysconf("SC_CLK_TCK") for name, count in ticks.items()})
 
 
 def _wait_until_quiet() -> None:
