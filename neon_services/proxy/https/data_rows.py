@@ -41,8 +41,9 @@ def to_json(batch: bytearray, shape: bytes, *, as_objects: bool, most: int) -> b
             return None
         if length <= len(out):
             del out[length:]
-            # A session can change its client_encoding, so the text may not be UTF-8.
-            return out if out.isascii() else bytearray(out.decode(errors="replace"), "utf-8")
+            if not out.isascii():
+                out.decode()  # a session can change its client_encoding, and JSON must be UTF-8
+            return out
         out = bytearray(length)
 
 

@@ -6,6 +6,8 @@ Rows are converted a batch at a time: as Python objects, all of them would take 
 import json
 from collections.abc import Iterator
 
+import msgspec
+
 from neon_services.proxy.https import data_rows
 from neon_services.proxy.https.large_bodies import SMALL_BYTES
 from neon_services.proxy.https.sql_session import MAX_ANSWER_BYTES, AnswerTooLarge, Column, Result
@@ -38,11 +40,11 @@ def _rows(result: Result, *, raw: bool, arrays: bool) -> Iterator[Part]:
         raise ValueError(f"a row with JSON or arrays has more than {SMALL_BYTES} bytes")
     parsed = [(number, oid) for number, oid in enumerate(oids) if not kinds[number]]
     for text in _plain_rows(result, [kind or data_rows.AS_STRING for kind in kinds], arrays=True):
-        rows = json.loads(b"[" + text + b"]")
+        rows = msgspec.json.decode(b"[" + text + b"]")
         for number, oid in parsed:
             for row in rows:
                 row[number] = to_json(row[number], oid)
-        yield _dump(rows if arrays else [dict(zip(names, row, strict=True)) for row in rows])[1:-1].encode()
+        yield msgspec.json.encode(rows if arrays else [dict(zip(names, row, strict=True)) for row in rows])[1:-1]
 
 
 def _field(column: Column) -> dict[str, str | int]:

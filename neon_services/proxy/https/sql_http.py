@@ -23,7 +23,7 @@ from neon_services.proxy.https.large_bodies import SMALL_BYTES, LargeBodies, NoT
 from neon_services.proxy.https.sql_answers import Part, encode_answer
 from neon_services.proxy.https.sql_pool import MAX_IDLE_PER_ENDPOINT, Login, SqlPool
 from neon_services.proxy.https.sql_session import AnswerTooLarge, NotBegun, Result, SqlSession, StatementFailed
-from neon_services.proxy.https.sql_values import to_text
+from neon_services.proxy.https.sql_values import parse_body, to_text
 from neon_services.proxy.metrics import FAILURES
 from neon_services.proxy.naming import Options, Target, endpoint_of_host, read_options
 from neon_services.proxy.refusals import SQLSTATE_OF_CODE, Refusal
@@ -74,6 +74,7 @@ _PREFLIGHT = _FROM_ANYWHERE | {
     ),
     "Access-Control-Max-Age": "86400",
 }
+_NO_SUCH_TEXT = "invalid body: Postgres cannot hold such a text"
 
 Statement = tuple[str, list[str | None]]
 
@@ -121,9 +122,11 @@ def read_statement(value: Any) -> Statement:
         statement = value["query"], [to_text(parameter) for parameter in parameters]
     except RecursionError:
         raise BadRequest("invalid body: a value in 'params' is nested too deeply") from None
+    except UnicodeEncodeError:
+        raise BadRequest(_NO_SUCH_TEXT) from None
     for text in (statement[0], *statement[1]):
         if text is not None and ("\0" in text or not _is_utf8(text)):
-            raise BadRequest("invalid body: Postgres cannot hold such a text")
+            raise BadRequest(_NO_SUCH_TEXT)
     return statement
 
 
@@ -220,6 +223,8 @@ class SqlOverHttp:
             large = sum(len(batch) for result in results for batch in result.batches) > _INLINE_BYTES
             try:
                 return await asyncio.to_thread(work) if large else work()
+            except UnicodeDecodeError:
+                raise BadRequest("the answer is not UTF-8: do not change client_encoding, and copy only text") from None
             except (ValueError, RecursionError) as error:
                 raise BadRequest(f"the answer cannot be put into JSON (ask for {_RAW}): {error}") from None
 
@@ -266,10 +271,10 @@ async def _read_body(request: web.Request, turn: Turn) -> Any:
                     await turn.take()
                     timeout.reschedule(asyncio.get_running_loop().time() + BODY_TIMEOUT_S)
         if not turn.is_taken:
-            return json.loads(content)
+            return parse_body(content)
         if await asyncio.to_thread(structure_bytes, content, SMALL_BYTES) > SMALL_BYTES:
             raise BadRequest(f"invalid body: more than {SMALL_BYTES} bytes are outside of strings; send large values as text")
-        return json.loads(content.decode())  # as it was counted: json.loads() would take UTF-16, too
+        return parse_body(content.decode())  # as it was counted: json.loads() would take UTF-16, too
     except TimeoutError:
         raise BadRequest(f"the body did not arrive within {BODY_TIMEOUT_S:.0f} s") from None
     except (ValueError, RecursionError) as error:

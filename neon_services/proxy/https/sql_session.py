@@ -27,6 +27,7 @@ MAX_ANSWER_BYTES = 64 * 1024 * 1024
 _BUFFER_BYTES = 16 * 1024  # many sessions wait in the pool; one that gets a larger message makes it larger
 _MESSAGE_BYTES = 50  # what Python needs to keep a message, besides its content
 _STATUS, _KEY, _READY, _ERROR, _DESCRIPTION, _ROW, _COMPLETE, _COPY_IN, _EMPTY = b"SKZETDCGI"
+_COPY_OUT, _COPY_DATA = b"Hd"
 _HEAD = struct.Struct("!Bi")  # a message's tag and length
 _FIELD = struct.Struct("!ihihih")  # what follows a column's name
 _TEXT_RESULT = struct.pack("!hh", 1, 0)
@@ -171,12 +172,19 @@ class SqlSession(pgclient.PgClient):
             super().on_message(tag, body)
             if tag == _ERROR and _error_fields(bytes(body)).get("C") == _IDLE_TIMEOUT:
                 self.abort()
-            return
+        else:
+            self._add_to(answer, tag, body)
+
+    def _add_to(self, answer: _Answer, tag: int, body: memoryview) -> None:
         answer.room -= len(body) + _MESSAGE_BYTES
         if answer.room < 0:
             self.on_violation(ProtocolViolation("too large"))
         elif tag == _ROW:
             answer.current.add_rows(_HEAD.pack(tag, len(body) + 4), body)
+        elif tag == _COPY_OUT:  # the statement runs anyway, so its lines must not be dropped
+            answer.current.columns = [Column("line", 0, 0, 25, -1, -1)]
+        elif tag == _COPY_DATA:
+            answer.current.add_rows(_HEAD.pack(_ROW, len(body) + 10), struct.pack("!hi", 1, len(body)), body)
         elif tag == _DESCRIPTION:
             answer.current.columns = _columns(bytes(body))
         elif tag in (_COMPLETE, _EMPTY):

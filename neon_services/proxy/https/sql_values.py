@@ -4,6 +4,8 @@ import json
 import math
 from typing import Any
 
+import msgspec
+
 from neon_services.proxy.https.data_rows import AS_BOOLEAN, AS_INTEGER, AS_STRING
 
 _BOOL, _TEXT, _JSON = 16, 25, (114, 3802)
@@ -18,15 +20,20 @@ _ELEMENT = {199: 114, 1000: 16, 1005: 21, 1007: 23, 1021: 700, 1022: 701, 3807: 
 _ELEMENT |= dict.fromkeys(map(int, _TEXT_ARRAYS.split()), _TEXT)
 
 
+def parse_body(content: str | bytearray) -> Any:
+    """Parse a request. Its fractions keep their text, which a float would round. Raises ValueError."""
+    return json.loads(content, parse_float=msgspec.Raw, parse_constant=msgspec.Raw)
+
+
 def to_text(value: Any) -> str | None:
-    """Convert a JSON parameter to Postgres's text. None is NULL."""
+    """Convert a JSON parameter to Postgres's text. None is NULL. Raises UnicodeEncodeError."""
     if value is None or isinstance(value, str):
         return value
     return _array_item(value) if isinstance(value, list) else _dump(value)
 
 
 def _dump(value: Any) -> str:
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return msgspec.json.encode(value).decode()
 
 
 def _array_item(value: Any) -> str:
@@ -42,7 +49,7 @@ def _array_item(value: Any) -> str:
 
 
 def is_nested(type_oid: int) -> bool:
-    """Return whether ``to_json`` parses values of this type into lists and objects."""
+    """Return whether values of this type become lists and objects."""
     return type_oid in _JSON or type_oid in _ELEMENT
 
 
@@ -65,7 +72,7 @@ def to_json(text: str | None, type_oid: int) -> Any:
         number = float(text)
         return number if math.isfinite(number) else text
     if type_oid in _JSON:
-        return json.loads(text)
+        return msgspec.Raw(text)  # parsing would round its numbers
     element = _ELEMENT.get(type_oid)
     return text if element is None else _parse_array(text, element)
 

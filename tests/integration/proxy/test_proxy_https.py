@@ -84,7 +84,12 @@ async def test_errors_have_all_that_postgres_says(sql: Sql) -> None:
     assert password["code"] == "28P01"
     nowhere = await sql({"query": "select 1"}, status=400, connection=connection_string("ep-nowhere"))
     assert "endpoint cannot be found" in nowhere["message"]
-    assert (await sql({"query": "copy (select 1) to stdout"}))["command"] == "COPY"
+    copied = await sql({"query": "copy (values (1, 'é'), (2, null)) to stdout (format csv)"})
+    assert (copied["command"], copied["rows"]) == ("COPY", [{"line": "1,é\n"}, {"line": "2,\n"}])
+    latin = await sql({"query": "select set_config('client_encoding', 'LATIN1', false), 'é'"}, status=400)
+    assert "not UTF-8" in latin["message"]
+    assert (await sql({"query": "select $1::jsonb::text as t", "params": [{"a": 1.5}]}))["rows"] == [{"t": '{"a": 1.5}'}]
+    assert "cannot hold" in (await sql({"query": "select $1::json", "params": [{"a": "\ud800"}]}, status=400))["message"]
     assert (await sql({"query": "create temp table c(a int)"}))["command"] == "CREATE"
     assert (await sql({"query": "copy batch from stdin"}, status=400))["code"] == "57014"
     for body in (

@@ -1,10 +1,11 @@
-"""The answer of ``/sql`` is what Python's json module writes, however the rows have arrived."""
+"""The answer of ``/sql`` has the values of the rows, however the rows have arrived."""
 
 import asyncio
 import json
 import struct
 from unittest.mock import MagicMock
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -21,7 +22,7 @@ VALUES = {
     BOOL: st.sampled_from([b"t", b"f"]),
     INT8: NUMBERS,
     INT4: NUMBERS,
-    TEXT: st.binary(max_size=40) | st.text('abc"\\\n\x1f\x7fé€', max_size=40).map(str.encode),
+    TEXT: st.text(max_size=40).map(str.encode) | st.text('abc"\\\n\x1f\x7fé€', max_size=40).map(str.encode),
     JSON: st.sampled_from([b'{"a":[1,"\\n"]}', b"null"]),
     FLOAT8: st.sampled_from([b"1", b"1e+15", b"NaN"]),
     INT4_ARRAY: st.just(b"{1,NULL}"),
@@ -41,23 +42,29 @@ def answer(columns, *batches, raw=False, arrays=True):
 @given(st.data(), st.lists(st.tuples(st.text('a"é', max_size=2), st.sampled_from(list(VALUES))), max_size=4))
 @pytest.mark.parametrize("raw", [False, True])
 @pytest.mark.parametrize("arrays", [False, True])
-def test_rows_are_written_as_python_writes_them(raw, arrays, data, columns):
+def test_rows_keep_their_values(raw, arrays, data, columns):
     rows = data.draw(st.lists(st.tuples(*(st.none() | VALUES[oid] for _, oid in columns)), max_size=4))
     batches = [b"".join(data_row(*row) for row in rows[at : at + 2]) for at in range(0, len(rows), 2)]
     expected = []
     for row in rows:
-        texts = [None if value is None else value.decode(errors="replace") for value in row]
+        texts = [None if value is None else value.decode() for value in row]
         values = [text if raw else to_json(text, oid) for text, (_, oid) in zip(texts, columns, strict=True)]
         expected.append(values if arrays else dict(zip((name for name, _ in columns), values, strict=True)))
     got = answer(columns, *batches, raw=raw, arrays=arrays)
     whole = {"fields": json.loads(got)["fields"], "rows": expected, "command": "SELECT", "rowCount": 7, "rowAsArray": arrays}
-    assert got == json.dumps(whole, ensure_ascii=False).encode()
+    assert json.loads(got, object_pairs_hook=list) == json.loads(msgspec.json.encode(whole), object_pairs_hook=list)
 
 
 def test_each_byte_is_escaped_at_each_place_of_a_word():
-    values = [b"a" * at + bytes([byte]) + b"a" * 16 for byte in range(256) for at in range(9)]
+    values = [b"a" * at + bytes([byte]) + b"a" * 16 for byte in range(128) for at in range(9)]
     rows = json.loads(answer([("a", TEXT)], b"".join(map(data_row, values))))["rows"]
-    assert rows == [[value.decode(errors="replace")] for value in values]
+    assert rows == [[value.decode()] for value in values]
+
+
+@given(st.binary(max_size=40), st.sampled_from([TEXT, JSON]))
+def test_text_in_another_encoding_is_refused(more, oid):
+    with pytest.raises(UnicodeDecodeError):
+        answer([("a", oid)], data_row(b'"\xe9"' + more))
 
 
 @pytest.mark.parametrize(

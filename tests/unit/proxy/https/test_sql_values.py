@@ -2,12 +2,13 @@
 
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from psycopg.postgres import types
 
-from neon_services.proxy.https.sql_values import is_nested, to_json, to_text
+from neon_services.proxy.https.sql_values import is_nested, parse_body, to_json, to_text
 
 TEXT_ARRAY, INT4_ARRAY, INT8_ARRAY, JSONB_ARRAY, BOOL_ARRAY = 1009, 1007, 1016, 3807, 1000
 
@@ -53,7 +54,15 @@ def test_parameters(value: Any, text: str | None) -> None:
     ],
 )
 def test_results(text: str | None, oid: int, value: Any) -> None:
-    assert to_json(text, oid) == value
+    assert msgspec.json.decode(msgspec.json.encode(to_json(text, oid))) == value
+
+
+@pytest.mark.parametrize("number", ["12345678901234567.89", "1.10", "1e400", "1e-400", "9" * 30])
+def test_numbers_keep_their_digits(number: str) -> None:
+    for text in (number, f'{{"a":{number}}}'):
+        assert to_text(parse_body(text)) == text
+        assert msgspec.json.encode(to_json(text, 3802)).decode() == text
+    assert to_text(parse_body(f"[{number}]")) == f"{{{number}}}"
 
 
 @pytest.mark.long
