@@ -57,6 +57,13 @@ class _Cut(msgspec.Struct):
     before: _Options
     after: _Options
     timeline: str = ""  #: the last one on which the server had the options ``before``
+    #: The options that the server had on other timelines before a copy connected it anew, the latest first.
+    earlier: dict[str, _Options] = {}
+
+    def history(self) -> dict[str, _Options]:
+        """Return the server's options on each timeline that had it connected, the latest first."""
+        latest = {self.timeline: self.before}
+        return latest | self.earlier | latest
 
 
 async def databases_with_servers(session: Session) -> list[tuple[int, str]]:
@@ -75,7 +82,8 @@ async def disconnect(session: Session, key: str, earlier: str, timeline: str) ->
     names = [name for (name,) in await (await session.execute(_CUT_SERVERS, {"to": NOWHERE})).fetchall()]
     after = await _read_options(session)
     still_cut = {oid: cut for oid, cut in cuts.items() if oid in before and before[oid][0] == cut.after[0]}
-    cuts = {oid: _Cut(before[oid], after[oid], timeline) for oid in before} | still_cut
+    history = {oid: cut.history() for oid, cut in cuts.items()}
+    cuts = {oid: _Cut(before[oid], after[oid], timeline, history.get(oid, {})) for oid in before} | still_cut
     return names, Fernet(key).encrypt(msgspec.json.encode(cuts)).decode() if key and cuts else ""
 
 
@@ -86,11 +94,12 @@ async def reconnect(session: Session, key: str, encrypted: str, is_wanted: Calla
     """
     present = await _read_options(session)
     for server, cut in _decrypt(key, encrypted).items():
-        if server in present and present[server][0] == cut.after[0] and is_wanted(cut.timeline):
-            await session.execute("UPDATE pg_foreign_server SET srvoptions = %s WHERE oid = %s", (cut.before[0], server))
-            for oid in cut.after.keys() & present[server].keys() - {0}:
-                if present[server][oid] == cut.after[oid]:
-                    await session.execute("UPDATE pg_user_mapping SET umoptions = %s WHERE oid = %s", (cut.before[oid], oid))
+        wanted = next((options for timeline, options in cut.history().items() if is_wanted(timeline)), None)
+        if server in present and present[server][0] == cut.after[0] and wanted is not None:
+            await session.execute("UPDATE pg_foreign_server SET srvoptions = %s WHERE oid = %s", (wanted[0], server))
+            for oid in wanted.keys() & present[server].keys() - {0}:
+                if present[server][oid] == cut.after.get(oid):
+                    await session.execute("UPDATE pg_user_mapping SET umoptions = %s WHERE oid = %s", (wanted[oid], oid))
 
 
 async def _read_options(session: Session) -> dict[int, _Options]:

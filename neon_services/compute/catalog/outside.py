@@ -77,9 +77,9 @@ class Outside:
         The jobs that an import has yet to pause are still paused.
         """
         await self._reconnect(ledger, lambda timeline: timeline not in others)
-        paused_on = {job: timeline for job, timeline in ledger.paused_on.items() if timeline not in others}
+        paused_on = _without(ledger.paused_on, others)
         unpaused = [] if ledger.is_copy and ledger.jobs_ran_on not in others else ledger.unpaused
-        resumed = sorted(set(paused_on.values()))
+        resumed = sorted({timeline for timelines in paused_on.values() for timeline in timelines})
         return replace(ledger, disconnected={}, unpaused=unpaused, is_copy=False, paused_on=paused_on, own_timelines=resumed)
 
     async def settle_jobs(self, ledger: Ledger) -> Ledger:
@@ -105,12 +105,11 @@ class Outside:
                 paused_on = ledger.paused_on
                 if has_jobs and oid in ledger.unpaused:
                     paused_on = await _pause(inside, ledger)
-                resumed = [job for job, timeline in paused_on.items() if timeline in ledger.own_timelines]
+                resumed = [job for job, timelines in paused_on.items() if set(timelines) & set(ledger.own_timelines)]
                 if has_jobs:
                     await inside.execute("UPDATE cron.job SET active = true WHERE jobid = ANY(%s::int8[])", (resumed,))
                     await inside.execute(_RELOAD_JOBS)
-                paused_on = {job: timeline for job, timeline in paused_on.items() if job not in resumed}
-                return await write_ledger(inside, replace(settled, paused_on=paused_on))
+                return await write_ledger(inside, replace(settled, paused_on=_without(paused_on, ledger.own_timelines)))
 
     async def roll_back_blockers(self, looking: Session, *tables: str) -> None:
         """Roll back the prepared transactions that keep the compute from starting, because no client could ever finish them."""
@@ -138,7 +137,11 @@ class Outside:
                         await change(oid, inside)
 
 
-async def _pause(session: Session, ledger: Ledger) -> dict[int, str]:
+def _without(paused_on: dict[int, list[str]], timelines: list[str]) -> dict[int, list[str]]:
+    return {job: left for job, active_on in paused_on.items() if (left := sorted(set(active_on) - set(timelines)))}
+
+
+async def _pause(session: Session, ledger: Ledger) -> dict[int, list[str]]:
     """Pause the active jobs, and return the new ``paused_on``. It omits an import's jobs, which their source still runs."""
     jobs = await column(session, "UPDATE cron.job SET active = false WHERE active RETURNING jobid")
-    return ledger.paused_on | dict.fromkeys(jobs if ledger.is_copy else (), ledger.jobs_ran_on)
+    return ledger.paused_on | {job: [*ledger.paused_on.get(job, ()), ledger.jobs_ran_on] for job in jobs if ledger.is_copy}

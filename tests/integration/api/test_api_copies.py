@@ -276,12 +276,16 @@ def test_jobs_and_foreign_servers_move_with_the_default(new_project):
 
 
 @pytest.mark.parametrize("way", ["default", "default before the first start", "restore"])
-def test_a_grandchild_takes_no_jobs_and_servers_from_its_parent(new_project, way):
+@pytest.mark.parametrize("staging_uses_all", [False, True])
+def test_a_grandchild_takes_productions_jobs_and_servers_and_not_its_parents(new_project, way, staging_uses_all):
     project = new_project(settings={"preload_libraries": {"enabled_libraries": ["pg_cron"]}})
     project.sql("create extension pg_cron", "create extension postgres_fdw")
     add_job_and_server(project, "production", project.main)
     staging = project.make_branch("staging")
     add_job_and_server(project, "staging", staging)
+    if staging_uses_all:
+        redirect = "alter server production options (set host 'test.invalid')"
+        project.sql(redirect, "select cron.alter_job(1, active := true)", branch=staging)
     feature = project.api("POST", f"{project.path}/branches", {"branch": {"parent_id": staging}})["branch"]["id"]
     if way != "default before the first start":
         project.add_endpoint(feature)
@@ -293,7 +297,7 @@ def test_a_grandchild_takes_no_jobs_and_servers_from_its_parent(new_project, way
     if way == "default before the first start":
         project.add_endpoint(feature)
     assert jobs_and_servers(project, project.main if way == "restore" else feature) == ([("production",)], [("production",)])
-    assert jobs_and_servers(project, staging) == ([("staging",)], [("staging",)])
+    assert jobs_and_servers(project, staging) == ([("production",)] * staging_uses_all + [("staging",)], [("staging",)])
 
 
 @pytest.mark.long
