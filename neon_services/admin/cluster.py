@@ -184,7 +184,7 @@ class Cluster:
 def _of_control_plane(error: RequestFailed) -> RequestFailed:
     if error.status is not None:
         return error
-    return RequestFailed(f"the control plane at {error}: start it, or run neon-admin on another one")
+    return RequestFailed(f"the control plane at {error}: start it or neon-local, or run neon-admin on another one")
 
 
 def _node(kind: str, found: dict[str, Any]) -> Node:

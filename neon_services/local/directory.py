@@ -47,8 +47,11 @@ def _targets(link: Path) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def path_for_sockets(data: Path) -> Iterator[Path]:
-    """Yield the directory, or a temporary link to it if its own path leaves no room for the sockets of Postgres below it."""
-    if len(os.fsencode(f"{data}/compute_agent/{'x' * 40}/.s.PGSQL.65535")) <= _SOCKET_PATH_MAX:
+    """Yield the directory, or a temporary link to it if Postgres could not put its sockets below it.
+
+    The path of a socket is short, and Postgres takes a comma as the end of a directory.
+    """
+    if "," not in str(data) and len(os.fsencode(f"{data}/compute_agent/{'x' * 40}/.s.PGSQL.65535")) <= _SOCKET_PATH_MAX:
         yield data
         return
     with tempfile.TemporaryDirectory(prefix="neon-", dir="/tmp") as private:  # TMPDIR may be too long as well

@@ -183,7 +183,7 @@ def _pageserver_tokens(tokens: Tokens) -> str:
         "safekeeper_token_path": tokens.file(Scope.SAFEKEEPER_DATA),
         "control_plane_api_token_path": tokens.file(Scope.GENERATIONS_API),
     }
-    return "".join(f"{name} = {json.dumps(str(value))}\n" for name, value in settings.items())
+    return "".join(f"{name} = {json.dumps(str(value), ensure_ascii=False)}\n" for name, value in settings.items())
 
 
 def bucket_option(base: Path, name: str = "remote") -> str:
@@ -191,7 +191,7 @@ def bucket_option(base: Path, name: str = "remote") -> str:
 
     It is encrypted if the directory has a root key.
     """
-    path, root_key, keys = (json.dumps(str(base / part)) for part in (name, ROOT_KEY, "remote"))
+    path, root_key, keys = (json.dumps(str(base / part), ensure_ascii=False) for part in (name, ROOT_KEY, "remote"))
     encryption = f", encryption = {{ root_keys_file = {root_key}, keys = {{ local_path = {keys} }} }}"
     return f"{{ local_path = {path}{encryption if (base / ROOT_KEY).exists() else ''} }}"
 

@@ -65,8 +65,9 @@ def test_data_and_address_outlive_every_way_to_stop(local: Local) -> None:
 
 
 @pytest.mark.long
-def test_the_directory_may_have_a_longer_path_than_a_socket(local):
-    with closing(Local(local.data.parent / ("a long hôme " * 10) / "data")) as deep:
+@pytest.mark.parametrize("home", ["a long hôme " * 10, "a,😀"], ids=["long", "comma"])
+def test_the_directory_may_have_a_path_that_no_socket_can_have(local, home):
+    with closing(Local(local.data.parent / home / "data")) as deep:
         deep.data.parent.mkdir()
         execute(deep.start(), "create table t as select 1 as n")
         kill([deep.popen.pid, *find_marked(deep.data)])
