@@ -7,7 +7,7 @@ from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import LONG_PAGE_HEADER, Lsn, format_lsn, segment_file_name
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage
 from neon_services.safekeeper.copies.restore import first_wal
-from neon_services.safekeeper.log.remote_wal import Offloaded, PartialObject, RemoteWal, piece_start
+from neon_services.safekeeper.log.remote_wal import Offloaded, PartialObject, RemoteWal, piece_start, skipped_bytes
 from neon_services.storage_scrubber.findings import Damage, Findings
 from neon_services.wal import framing
 from neon_services.wal.records import WalDecodeError, check_segment_size
@@ -103,7 +103,7 @@ class _Check:
             self._damaged(name, str(error), begin, end)
             return None, b""
         self._findings.objects += len(pieces)
-        self._findings.bytes += len(content)
+        self._findings.bytes += len(content) - skipped_bytes(name)
         system = framing.parse_page_header(content).system_identifier
         self._system = self._system or system
         if system not in (0, self._system):  # safekeepers begin a timeline before they know it
