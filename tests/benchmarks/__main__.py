@@ -8,14 +8,12 @@ import sys
 import time
 
 _RUN = {
-    "commit": "--commits 5000",
     "ceilings": "",
     "ceilings --cores 16": "update scan read",
     "syncs": "",
     "merge": "",
     "zones": "--round-trip-ms 50 --seconds 2 --bulk-mb 16",
     "workloads": "",
-    "proxy": "--scale 5 --seconds 2 --pairs 3",
     "sessions": "",
     "interfaces": "",
     "pooler": "--clients 1000 --seconds 10",

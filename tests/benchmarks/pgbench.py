@@ -1,11 +1,8 @@
 """pgbench against two servers in turn: ratios of paired runs, so that a noisy machine disturbs both alike."""
 
-import argparse
 import re
 import statistics
 import subprocess
-
-from tests.benchmarks.table import row
 
 
 def _run(major: int, server: int | str, arguments: list[str], timeout_s: int) -> str:
@@ -45,14 +42,3 @@ def paired(
         our_tps.append(result[ours])
         base_tps.append(result[baseline])
     return statistics.median(ratios), statistics.median(our_tps), statistics.median(base_tps)
-
-
-def compare(what: str, major: int, ours: int | str, baseline: int | str, options: argparse.Namespace) -> None:
-    """Load and warm both servers, and print a row for each workload."""
-    for server in (ours, baseline):
-        load(major, server, options.scale)
-        tps(major, server, ["-S", "-c", "4"], options.seconds)
-    for workload, script, counts in (("read-only", "-S", (4,)), ("read-write", "-N", (1, 16, 64))):
-        for clients in counts:
-            ratio, rate, base = paired(major, ours, baseline, [script, "-c", str(clients)], options.seconds, options.pairs)
-            row(f"{workload}, {clients} clients, {what}", f"{ratio:.2f}  ({rate:,.0f} / {base:,.0f} tps)", ">= 1.0")
