@@ -71,8 +71,8 @@ def test_the_backup_of_a_release_is_continued(whole, shell, shop, version):
     assert len(backups.catalog()["chains"]) == 1 and rows(backups) == late
 
 
-def test_a_restored_server_has_the_settings_that_change_answers(whole, shell):
-    (project := ApiProject(whole)).add_role("root", superuser=True)
+def test_a_restored_server_has_the_settings_that_change_answers(whole, shell, new_project):
+    project = new_project()
     project.configure(search_path='"it\'s", public', timezone="Asia/Tokyo", work_mem="7MB")
     system = {"default_transaction_isolation": "serializable", "archive_command": "false"}
     project.sql(*(f"alter system set {name} = '{value}'" for name, value in system.items()), role="root")

@@ -132,15 +132,21 @@ def test_the_mirror_of_a_release_is_continued(version):
         shop, program = Project(whole, "shop"), whole.mirror.argv[0]
         whole.mirror.argv[0] = str(released_python(RELEASES[version]).with_name("neon-mirror"))
         start_mirror(whole)
+        # These releases cannot read a timeline's first segment from today's safekeepers until it is full.
+        shop.query("select pg_logical_emit_message(true, 'filler', repeat('x', 16 << 20))")
         shop.query("create table t as select i, md5(i::text) as text from generate_series(1, 1000) i")
         early = f"--time={datetime.fromtimestamp(mirrored(whole, shop, shop.main) + 0.001, UTC).isoformat()}"
+        during_upgrade = shop.make_branch("during the upgrade")
+        shop.query("delete from t where i > 10", during_upgrade)
+        wait_until(lambda: any("_skip" in path.name for path in whole.bucket_files()), "the branch's WAL", PATIENCE_S)
         whole.mirror.kill()
         whole.mirror.argv[0] = program
         start_mirror(whole)
         shop.query("delete from t where i % 3 = 0")
-        mirrored(whole, shop, shop.main)
+        mirrored(whole, shop, shop.main, during_upgrade)
         expected = digest(shop)
         assert "is intact" in whole.run_mirror("verify", whole.mirror_option, early)
         whole.kill_site()
         whole.recover_from_mirror()
         assert digest(shop) == expected
+        assert shop.query("select count(*) from t", during_upgrade) == [(10,)]
