@@ -10,6 +10,7 @@ no error text contains a token or a part of one; a set of keys that cannot be re
 """
 
 import logging
+import math
 import os
 import re
 import time
@@ -39,6 +40,7 @@ MAX_TOKEN_BYTES = 8192
 LEEWAY_S = 60.0
 MAX_KEY_FILE_BYTES = 64 * 1024
 OPEN_SUFFIX = ".open"
+_VERIFIED_MAX = 1000
 _ASKED = Gauge("neon_tokens_asked", "0 while a service has keys but does not enforce authentication", ["path"])
 
 _PEM_BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
@@ -186,6 +188,8 @@ class KeyRing(Reloadable):
         #: Whether tokens are asked for.
         self.asks = True
         self._may_reload_at = 0.0
+        # A signature costs more than the rest of a probe's request, so each token is kept with the time of its expiry.
+        self._verified: dict[str, tuple[Claims, float]] = {}
         super().__init__(what)
 
     def _read(self) -> tuple[dict[str, bytes], bool]:
@@ -194,23 +198,32 @@ class KeyRing(Reloadable):
     def _apply(self, content: tuple[dict[str, bytes], bool]) -> None:
         files, is_open = content
         self._keys = tuple(key for name, pem in files.items() for key in parse_public_keys(pem, name))
-        self.asks = not is_open
+        self.asks, self._verified = not is_open, {}
         _ASKED.labels(self._path).set(self.asks)
         if is_open:
             log.warning("%s: authentication is not enforced while %s%s exists", self._what, self._path, OPEN_SUFFIX)
 
     def check(self, token: str) -> Claims:
         """The claims of a valid token. Raises InvalidToken."""
+        verified = self._verified  # a reload in between replaces it, so no token of a removed key gets into the new one
+        if (known := verified.get(token)) is not None and time.time() < known[1]:
+            return known[0]
+        if len(verified) >= _VERIFIED_MAX:
+            verified.clear()
+        claims = self._verify(token)
+        verified[token] = known = Claims.from_json(claims), int(claims["exp"]) if "exp" in claims else math.inf
+        return known[0]
+
+    def _verify(self, token: str) -> dict[str, Any]:
         try:
-            claims = verified_claims(token, self._keys, leeway_s=LEEWAY_S)
+            return verified_claims(token, self._keys, leeway_s=LEEWAY_S)
         except InvalidToken:
             # A deployment uses a new key before the periodic reload. Bad tokens cause at most one read a second.
             if time.monotonic() < self._may_reload_at:
                 raise
             self._may_reload_at = time.monotonic() + 1
             self.reload()
-            claims = verified_claims(token, self._keys, leeway_s=LEEWAY_S)
-        return Claims.from_json(claims)
+            return verified_claims(token, self._keys, leeway_s=LEEWAY_S)
 
 
 # -- the token that this process presents to others

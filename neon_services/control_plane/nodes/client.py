@@ -24,7 +24,7 @@ from neon_services.ground.http import read_at_most
 from neon_services.ground.net import Endpoint, keep_alive
 from neon_services.ground.signing import Scope, sign_token
 
-_TOKEN_LIFE_S = 3600.0
+_TOKEN_LIFE_S, _TOKEN_REUSE_S = 3600, 60
 _CONNECT_TIMEOUT_S = 5.0
 _SILENCE_MAX_MS = 180_000
 _NODES: dict[Scope | None, str] = {Scope.PAGESERVER_API: "the pageserver", Scope.SAFEKEEPER_DATA: "the safekeeper"}
@@ -51,11 +51,19 @@ class Tokens:
 
     def __init__(self, key: Ed25519PrivateKey | None = None) -> None:
         self._key = key
+        self._expiry, self._for_services = 0, dict[tuple[Scope, str | None], str | None]()
 
     def for_service(self, scope: Scope, compute_host: str | None = None) -> str | None:
-        """A short-lived token for our own requests. One for the agent of a compute host names that host."""
-        named = {} if compute_host is None else {"compute_host": compute_host}
-        return self._sign({"scope": scope.value, "exp": int(time.time() + _TOKEN_LIFE_S)} | named)
+        """A short-lived token for our own requests. One for the agent of a compute host names that host.
+
+        It stays the same for a minute, so that neither side computes a signature for each probe.
+        """
+        if (expiry := int(time.time()) // _TOKEN_REUSE_S * _TOKEN_REUSE_S + _TOKEN_LIFE_S) != self._expiry:
+            self._expiry, self._for_services = expiry, {}
+        if (scope, compute_host) not in self._for_services:
+            named = {} if compute_host is None else {"compute_host": compute_host}
+            self._for_services[scope, compute_host] = self._sign({"scope": scope.value, "exp": expiry} | named)
+        return self._for_services[scope, compute_host]
 
     def for_compute(self, tenant: str, timeline: str) -> str | None:
         """Return a compute's token, which opens its tenant's pages and its own timeline's WAL. The token does not expire."""

@@ -195,6 +195,22 @@ def test_clocks_may_differ_a_little(tmp_path: Path) -> None:
             ring.check(KEY.token("admin", **times))
 
 
+def test_a_token_is_verified_once_until_it_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "key").write_bytes(KEY.public_pem)
+    ring, expiry = KeyRing(tmp_path / "key", "--x"), int(time.time()) + 1000
+    token = KEY.token("admin", exp=expiry)
+    ring.check(token)
+
+    def refuse(*_: object, **__: object) -> None:
+        raise InvalidToken("verified again")
+
+    monkeypatch.setattr("neon_services.ground.auth.verified_claims", refuse)
+    assert ring.check(token) == Claims(Scope.ADMIN)
+    monkeypatch.setattr(time, "time", lambda: expiry)
+    with pytest.raises(InvalidToken, match="verified again"):
+        ring.check(token)
+
+
 def test_what_is_no_key(tmp_path: Path) -> None:
     def complaint(content: bytes | None, name: str = "key.pem") -> str:
         path = tmp_path / name

@@ -98,3 +98,15 @@ async def test_a_host_that_talks_nonsense_is_a_silent_one(nodes: NodeClient, lie
         for method, path in (("GET", "endpoint/ep-a"), ("PUT", "endpoint/ep-a"), ("GET", "status")):
             with pytest.raises(NodeError):
                 await nodes.call_agent("bad", method, f"{state.compute_hosts['bad'].url}/v1/{path}")
+
+
+def test_a_token_is_reused_for_a_minute_and_only_for_its_host(key: TokenKey, monkeypatch: pytest.MonkeyPatch) -> None:
+    tokens = Tokens(key.key)
+
+    def token_at(now: float, host: str) -> str | None:
+        monkeypatch.setattr("time.time", lambda: now)
+        return tokens.for_service(Scope.COMPUTE_AGENT, host)
+
+    first = token_at(6000, "one")
+    assert token_at(6059, "one") == first
+    assert len({first, token_at(6059, "two"), token_at(6060, "one")}) == 3
