@@ -172,7 +172,7 @@ differential: venv ext ## The same SQL on an endpoint and on stock Postgres (SEE
 stories: lab-check packages venv ext ## Long stories of operators on hosts of the lab, under load (STORIES="recover upgrade", see docs/internals/testing.md)
 	@python -m tests.stories $(STORIES)
 
-bench: debian-venv ext ## Measure what docs/performance.md reports (40 minutes; needs a quiet machine)
+bench: debian-venv ext ## Measure the other benchmarks of docs/performance.md (40 minutes; needs a quiet machine)
 	$(DEBIAN_VENV)/bin/python -m tests.benchmarks
 
 versus: lab-check packages venv ext ## Compare us with a Patroni cluster (8 hours, or 40 minutes with VERSUS="--seconds 90"; needs Go and a quiet machine)
