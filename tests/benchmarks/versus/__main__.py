@@ -5,9 +5,9 @@ the clients, a proxy on another host than the primary's, and their history in S3
 because a lab's kernel may lack WireGuard. We have the production endpoint of ``init.yml``, without its second copy of the
 backups and without Prometheus. ``patroni.py`` has the peer's tuning.
 
-Each run of write transactions begins after a checkpoint, and by default lasts for three of the peer's checkpoint intervals.
-In a shorter run, the peer writes more full pages to its WAL, and neither side pays for a checkpoint. Loads run without the
-disks' limits, and no run pays for the one before.
+Each run of write transactions begins after a checkpoint, and lasts for three of the peer's checkpoint intervals, which are
+half as long as ours. By default that gives the peer 15 minutes, and us our default. A shorter run shortens both, and so makes
+the peer write more full pages to its WAL. Loads run without the disks' limits, and no run pays for the one before.
 """
 
 import argparse
@@ -142,8 +142,9 @@ def main() -> None:
     subprocess.run(["git", "describe", "--always", "--dirty", "--exclude=*"], check=True)
     if options.tpcc_gigabytes:
         clients.install_tpcc()
-    peers = _figures(Patroni(), options, {})
-    ours = _figures(Ours(), options, peers)
+    checkpoint_s = max(30, options.seconds // 3)
+    peers = _figures(Patroni(checkpoint_s), options, {})
+    ours = _figures(Ours(2 * checkpoint_s), options, peers)
     print("| | ours | Patroni | ratio |\n|---|---|---|---|")
     for name, figure in ours.items():
         print(f"| {name} | {figure:,.2f} | {peers[name]:,.2f} | {figure / peers[name]:.2f} |")

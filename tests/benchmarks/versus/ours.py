@@ -8,8 +8,9 @@ from datetime import datetime
 
 from psycopg.conninfo import conninfo_to_dict
 
+from module_utils.neon_sizes import fitting_size
 from tests.benchmarks.versus.clients import Login
-from tests.benchmarks.versus.site import Site
+from tests.benchmarks.versus.site import SERVER, Site
 from tests.harness import profile
 from tests.stories.cluster import Failed
 from tests.stories.endpoint import primary
@@ -19,11 +20,13 @@ _API = "api.db.test"
 
 
 class Ours(Site):
-    def __init__(self) -> None:
+    def __init__(self, checkpoint_s: int) -> None:
         super().__init__("ours", EVERY_SERVICE, "")
         self._root_password = ""
+        low, high = fitting_size([{"cores": SERVER.cpus, "memory_bytes": SERVER.memory_bytes}])
+        size = {"min_compute_units": low, "compute_units": high, "pg_settings": {"checkpoint_timeout": checkpoint_s}}
         self.variables |= {
-            "neon_projects": [{"name": "first", "branches": [{"name": "main", "endpoint": profile.ENDPOINT | profile.SIZE}]}],
+            "neon_projects": [{"name": "first", "branches": [{"name": "main", "endpoint": profile.ENDPOINT | size}]}],
             "projects_hostaddr": "{{ hostvars[groups.proxies[0]].ansible_host }}",
         }
 

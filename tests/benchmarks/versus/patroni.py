@@ -5,9 +5,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
 
-from neon_services.compute_agent.sizing import Machine
 from tests.benchmarks.versus.clients import Login
-from tests.benchmarks.versus.site import STORE, Site
+from tests.benchmarks.versus.site import SERVER, STORE, Site
 from tests.harness.waiting import wait_until
 from tests.oracles.suites.other_release import RELEASES
 from tests.stories.layouts import SERVERS
@@ -38,14 +37,14 @@ _FASTEST = ({"ttl": 20, "loop_wait": 2, "retry_timeout": 3}, "inter 500ms fall 2
 
 
 class Patroni(Site):
-    def __init__(self) -> None:
+    def __init__(self, checkpoint_s: int) -> None:
         super().__init__("patroni", {}, _PACKAGES.replace(" ", ","))
-        self._major, memory_mb = RELEASES[self.suite][0], Machine.this().memory_bytes >> 20
+        self._major, memory_mb = RELEASES[self.suite][0], SERVER.memory_bytes >> 20
         self._parameters = {
             "shared_buffers": f"{memory_mb // 4}MB",
             "effective_cache_size": f"{memory_mb * 3 // 4}MB",
             "max_wal_size": "16GB",
-            "checkpoint_timeout": "15min",
+            "checkpoint_timeout": checkpoint_s,
             "wal_compression": "lz4",
             "random_page_cost": 1.1,
             "shared_preload_libraries": "pg_stat_statements",

@@ -10,12 +10,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from debian_images.images import default_state
+from neon_services.compute_agent.sizing import Machine
 from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster, Groups
 from tests.stories.layouts import SERVERS
 
 STORE = "store"
 _V1, _V2 = Path("/sys/fs/cgroup/blkio"), Path("/sys/fs/cgroup/neon-lab")
+#: The servers share the machine's memory, so both sides are sized for a third of it.
+SERVER = Machine(Machine.this().cpus, Machine.this().memory_bytes // len(SERVERS))
 _DISK_BYTES = 60 << 30  # sparse
 
 
