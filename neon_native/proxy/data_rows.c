@@ -1,7 +1,7 @@
 /*
- * DataRow messages to JSON.  They come from a tenant's Postgres, so every length is checked, and no value can end its string.
+ * DataRow messages to JSON.  They come from a tenant's Postgres, so every length is checked, and no text can end its string.
  *
- * The output is the same as that of Python's json module with ensure_ascii=False.
+ * Strings are written as by Python's json module with ensure_ascii=False.
  */
 #include <assert.h>
 #include <string.h>
@@ -80,28 +80,58 @@ put_string(Output *out, const uint8_t *text, size_t length)
 	PUT(out, "\"");
 }
 
-static bool
-is_integer(const uint8_t *text, size_t length)
+static size_t
+skip_digits(const uint8_t *text, size_t length, size_t at)
 {
-	size_t		first = length > 0 && text[0] == '-';
+	while (at < length && text[at] >= '0' && text[at] <= '9')
+		at++;
+	return at;
+}
 
-	for (size_t at = first; at < length; at++)
-		if (text[at] < '0' || text[at] > '9')
-			return false;
-	return length > first && (text[first] != '0' || length == 1);
+/* The length of the JSON integer with which the text begins, or 0 if there is none. */
+static size_t
+integer_bytes(const uint8_t *text, size_t length)
+{
+	size_t		first = length > 0 && text[0] == '-',
+				end = skip_digits(text, length, first);
+
+	return end == first + 1 || (end > first && text[first] != '0') ? end : 0;
+}
+
+/* A whole number gets a fraction, so that clients which tell integers from floats read a float. */
+static void
+put_float(Output *out, const uint8_t *text, size_t length)
+{
+	size_t		whole = integer_bytes(text, length),
+				at = whole;
+
+	if (at < length && text[at] == '.' && skip_digits(text, length, at + 1) > at + 1)
+		at = skip_digits(text, length, at + 1);
+	if (length - at > 2 && text[at] == 'e' && (text[at + 1] == '+' || text[at + 1] == '-'))
+		at = skip_digits(text, length, at + 2);
+	if (whole == 0 || at < length)
+		put_string(out, text, length);
+	else
+	{
+		put(out, text, length);
+		if (whole == length)
+			PUT(out, ".0");
+	}
 }
 
 static bool
 put_value(Output *out, char kind, const uint8_t *text, size_t length)
 {
-	assert(kind == AS_STRING || kind == AS_INTEGER || kind == AS_BOOLEAN);
+	assert(kind >= AS_STRING && kind <= AS_JSON);
 	if (kind == AS_STRING)
 		put_string(out, text, length);
 	else if (kind == AS_BOOLEAN && length == 1 && text[0] == 't')
 		PUT(out, "true");
 	else if (kind == AS_BOOLEAN)
 		PUT(out, "false");
-	else if (is_integer(text, length))
+	else if (kind == AS_FLOAT)
+		put_float(out, text, length);
+	else if (kind == AS_JSON || (length > 0 && integer_bytes(text, length) == length))
 		put(out, text, length);
 	else
 		return false;

@@ -14,6 +14,8 @@ enum
 	AS_STRING = 1,
 	AS_INTEGER,
 	AS_BOOLEAN,
+	AS_FLOAT,					/* a number, or a string if it is not finite */
+	AS_JSON,					/* copied without a check, so its numbers keep their digits */
 };
 
 /* The number of bytes that whole DataRow messages fill at the beginning of "data". */

@@ -1,6 +1,6 @@
 /*
  * Rows for data_rows.c, intact or mutated, in buffers without a spare byte.  Intact rows must be accepted, and no output may
- * have a control character or leave a string open.
+ * have a control character or leave a string open, unless it has a column of JSON, which is only copied.
  *
  * Usage: data_rows_fuzz SEED RESULTS.  Prints the number of results.
  */
@@ -11,6 +11,14 @@
 
 #include "data_rows.h"
 #include "network_order.h"
+
+static uint8_t
+random_byte(char kind)
+{
+	if (kind == AS_FLOAT && random() % 50)
+		return (uint8_t) "0123456789.e+-"[random() % 14];
+	return (uint8_t) (kind == AS_INTEGER ? '1' + random() % 9 : random());
+}
 
 static uint8_t *
 put_row(uint8_t *row, const char *shape, int columns)
@@ -25,7 +33,7 @@ put_row(uint8_t *row, const char *shape, int columns)
 		network_put_u32(at, length ? (uint32_t) length : UINT32_MAX);
 		at += 4;
 		while (length-- > 0)
-			*at++ = (uint8_t) (shape[3 * column] == AS_INTEGER ? '1' + random() % 9 : random());
+			*at++ = random_byte(shape[3 * column]);
 	}
 	network_put_u32(row + 1, (uint32_t) (at - row - 1));
 	return at;
@@ -55,7 +63,7 @@ try_result(void)
 	bool		is_intact = random() % 2;
 
 	for (int column = 0; column < columns; column++)
-		memcpy(shape + 3 * column, (char[]) {(char) (AS_STRING + random() % 3), ','}, 2);
+		memcpy(shape + 3 * column, (char[]) {(char) (AS_STRING + random() % AS_JSON), ','}, 2);
 	for (long rows = 1 + random() % 5; rows > 0; rows--)
 		end = put_row(end, shape, columns);
 	for (long changes = is_intact ? 0 : random() % 4; changes > 0; changes--)
@@ -73,7 +81,8 @@ try_result(void)
 	{
 		out = realloc(out, (size_t) needed);
 		assert(data_rows_to_json(rows, length, shape, true, out, (size_t) needed) == needed);
-		check_strings(out, (size_t) needed);
+		if (!memchr(shape, AS_JSON, sizeof(shape)))
+			check_strings(out, (size_t) needed);
 	}
 	free(rows);
 	free(out);

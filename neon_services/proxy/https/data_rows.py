@@ -8,7 +8,7 @@ from ctypes import c_bool, c_char, c_char_p, c_int64, c_size_t, c_void_p
 
 from neon_services.ground.libraries import bind_native
 
-AS_STRING, AS_INTEGER, AS_BOOLEAN = 1, 2, 3
+AS_STRING, AS_INTEGER, AS_BOOLEAN, AS_FLOAT, AS_JSON = 1, 2, 3, 4, 5
 #: Only a batch of a single row is larger.
 BATCH_BYTES = 64 * 1024
 _library = bind_native(

@@ -11,7 +11,7 @@ import msgspec
 from neon_services.proxy.https import data_rows
 from neon_services.proxy.https.large_bodies import SMALL_BYTES
 from neon_services.proxy.https.sql_session import MAX_ANSWER_BYTES, AnswerTooLarge, Column, Result
-from neon_services.proxy.https.sql_values import is_nested, plain_kind, to_json
+from neon_services.proxy.https.sql_values import plain_kind, to_json
 
 #: Escapes and the names of columns make JSON larger than the rows.
 MAX_JSON_BYTES = 4 * MAX_ANSWER_BYTES
@@ -30,14 +30,15 @@ def _plain_rows(result: Result, kinds: list[int], *, arrays: bool) -> Iterator[P
 
 
 def _rows(result: Result, *, raw: bool, arrays: bool) -> Iterator[Part]:
-    """Yield the JSON of each batch. Python finishes it if a type needs parsing, or if a column hides another of its name."""
+    """Yield the JSON of each batch. Python finishes it if a column is an array, or hides another of its name."""
     names, oids = [column.name for column in result.columns], [column.type_oid for column in result.columns]
     kinds = [data_rows.AS_STRING if raw else plain_kind(oid) for oid in oids]
     if all(kinds) and (arrays or len(set(names)) == len(names)):
         yield from _plain_rows(result, kinds, arrays=arrays)
         return
-    if not raw and any(map(is_nested, oids)) and any(len(batch) > SMALL_BYTES for batch in result.batches):
-        raise ValueError(f"a row with JSON or arrays has more than {SMALL_BYTES} bytes")
+    if not all(kinds) and any(len(batch) > SMALL_BYTES for batch in result.batches):
+        raise ValueError(f"a row with arrays has more than {SMALL_BYTES} bytes")
+    kinds = [0 if kind == data_rows.AS_JSON else kind for kind in kinds]  # decoding JSON would round its numbers
     parsed = [(number, oid) for number, oid in enumerate(oids) if not kinds[number]]
     for text in _plain_rows(result, [kind or data_rows.AS_STRING for kind in kinds], arrays=True):
         rows = msgspec.json.decode(b"[" + text + b"]")

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from neon_services.proxy.https.data_rows import AS_BOOLEAN, AS_INTEGER, AS_STRING
+from neon_services.proxy.https.data_rows import AS_BOOLEAN, AS_FLOAT, AS_INTEGER, AS_JSON, AS_STRING
 
 _BOOL, _TEXT, _JSON = 16, 25, (114, 3802)
 _INTEGERS, _FLOATS = (21, 23), (700, 701)  # an int8 does not fit into JavaScript's numbers
@@ -18,6 +18,8 @@ _TEXT_ARRAYS = (
 )
 _ELEMENT = {199: 114, 1000: 16, 1005: 21, 1007: 23, 1021: 700, 1022: 701, 3807: 3802}
 _ELEMENT |= dict.fromkeys(map(int, _TEXT_ARRAYS.split()), _TEXT)
+_KINDS = {_BOOL: AS_BOOLEAN} | dict.fromkeys(_INTEGERS, AS_INTEGER) | dict.fromkeys(_FLOATS, AS_FLOAT)
+_KINDS |= dict.fromkeys(_JSON, AS_JSON) | dict.fromkeys(_ELEMENT, 0)
 
 
 def parse_body(content: str | bytearray) -> Any:
@@ -48,16 +50,9 @@ def _array_item(value: Any) -> str:
     return _dump(value)
 
 
-def is_nested(type_oid: int) -> bool:
-    """Return whether values of this type become lists and objects."""
-    return type_oid in _JSON or type_oid in _ELEMENT
-
-
 def plain_kind(type_oid: int) -> int:
-    """Return how ``data_rows`` writes values of this type, or 0 if they need ``to_json``."""
-    if type_oid in _FLOATS or is_nested(type_oid):
-        return 0
-    return AS_BOOLEAN if type_oid == _BOOL else AS_INTEGER if type_oid in _INTEGERS else AS_STRING
+    """Return how ``data_rows`` writes values of this type, or 0 for an array, which needs ``to_json``."""
+    return _KINDS.get(type_oid, AS_STRING)
 
 
 def to_json(text: str | None, type_oid: int) -> Any:

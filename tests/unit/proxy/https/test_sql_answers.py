@@ -24,7 +24,7 @@ VALUES = {
     INT4: NUMBERS,
     TEXT: st.text(max_size=40).map(str.encode) | st.text('abc"\\\n\x1f\x7fé€', max_size=40).map(str.encode),
     JSON: st.sampled_from([b'{"a":[1,"\\n"]}', b"null"]),
-    FLOAT8: st.sampled_from([b"1", b"1e+15", b"NaN"]),
+    FLOAT8: st.sampled_from([b"1", b"-0", b"NaN", b"-Infinity"]) | st.floats(-1e300, 1e300).map(lambda number: b"%a" % number),
     INT4_ARRAY: st.just(b"{1,NULL}"),
 }
 
@@ -53,6 +53,19 @@ def test_rows_keep_their_values(raw, arrays, data, columns):
     got = answer(columns, *batches, raw=raw, arrays=arrays)
     whole = {"fields": json.loads(got)["fields"], "rows": expected, "command": "SELECT", "rowCount": 7, "rowAsArray": arrays}
     assert json.loads(got, object_pairs_hook=list) == json.loads(msgspec.json.encode(whole), object_pairs_hook=list)
+
+
+@pytest.mark.parametrize("beside", [TEXT, INT4_ARRAY])
+def test_numbers_keep_their_digits_and_floats_stay_floats(beside):
+    document = b'{"a": [12345678901234567.89, 1e400]}'
+    got = answer([("a", JSON), ("b", FLOAT8), ("c", FLOAT8), ("d", beside)], data_row(document, b"7", b"-0", None))
+    assert document in got
+    assert repr(json.loads(got)["rows"][0][1:]) == "[7.0, -0.0, None]"
+
+
+@pytest.mark.parametrize("text", ["", "-", "01", "1.", ".5", "1.e+5", "1e", "1e+", "1e+x", "1.5.5", "1],[2"])
+def test_a_float_that_is_no_number_of_json_stays_text(text):
+    assert json.loads(answer([("a", FLOAT8)], data_row(text.encode())))["rows"] == [[text]]
 
 
 def test_each_byte_is_escaped_at_each_place_of_a_word():

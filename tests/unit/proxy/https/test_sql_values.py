@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from psycopg.postgres import types
 
-from neon_services.proxy.https.sql_values import is_nested, parse_body, to_json, to_text
+from neon_services.proxy.https.sql_values import parse_body, to_json, to_text
 
 TEXT_ARRAY, INT4_ARRAY, INT8_ARRAY, JSONB_ARRAY, BOOL_ARRAY = 1009, 1007, 1016, 3807, 1000
 
@@ -84,4 +84,4 @@ def test_the_built_in_arrays_are_those_that_psycopg_knows() -> None:
         if known.array_oid and known.delimiter == ",":
             assert to_json("{1}", known.array_oid) == [to_json("1", known.oid)], known.name
             assert type(to_json("{1}", known.array_oid)[0]) is type(to_json("1", known.oid)), known.name
-    assert not is_nested(types["box"].array_oid)
+    assert to_json("{1}", types["box"].array_oid) == "{1}"
