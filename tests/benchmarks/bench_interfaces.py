@@ -33,6 +33,7 @@ QUERIES = {
     "select 1": ("select 1", 300),
     "200,000 rows": (_ROWS, 5),
     "200,000 rows with floats and JSON": ("select id, id / 7::float8 as f, '{\"a\": 1}'::jsonb as j from numbers", 3),
+    "an array of 200,000 integers": ("select array_agg(id) from numbers", 3),
     "a value of 20 MB": ("select repeat('x', 20000000)", 3),
     "a statement of 5 MB": (f"select length('{'x' * 5_000_000}')", 3),
 }

@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from typing import Any
 
 import msgspec
@@ -20,6 +21,8 @@ _ELEMENT = {199: 114, 1000: 16, 1005: 21, 1007: 23, 1021: 700, 1022: 701, 3807: 
 _ELEMENT |= dict.fromkeys(map(int, _TEXT_ARRAYS.split()), _TEXT)
 _KINDS = {_BOOL: AS_BOOLEAN} | dict.fromkeys(_INTEGERS, AS_INTEGER) | dict.fromkeys(_FLOATS, AS_FLOAT)
 _KINDS |= dict.fromkeys(_JSON, AS_JSON) | dict.fromkeys(_ELEMENT, 0)
+#: One search finds the nearer mark. A search for each could read the rest of the array for every item.
+_ITEM_END, _QUOTE_OR_ESCAPE = re.compile("[,}]"), re.compile(r'["\\]')
 
 
 def parse_body(content: str | bytearray) -> Any:
@@ -93,9 +96,7 @@ def _parse_array(text: str, element: int) -> list[Any]:
             item, at = _quoted(text, at + 1)
             stack[-1].append(to_json(item, element))
         else:
-            end = min((found for mark in ",}" if (found := text.find(mark, at)) >= 0), default=-1)
-            if end < 0:
-                raise ValueError(f"the array {text[:80]!r} is not terminated")
+            end = _find(_ITEM_END, text, at)
             stack[-1].append(None if text[at:end] == "NULL" else to_json(text[at:end], element))
             at = end
 
@@ -104,8 +105,14 @@ def _quoted(text: str, at: int) -> tuple[str, int]:
     """Return the item that begins after a quotation mark, and the position after its end."""
     parts: list[str] = []
     while True:
-        quote, escape = text.index('"', at), text.find("\\", at)
-        if not at <= escape < quote:
-            return "".join([*parts, text[at:quote]]), quote + 1
-        parts += [text[at:escape], text[escape + 1]]
-        at = escape + 2
+        mark = _find(_QUOTE_OR_ESCAPE, text, at)
+        if text[mark] == '"':
+            return "".join([*parts, text[at:mark]]), mark + 1
+        parts.append(text[at:mark] + text[mark + 1 : mark + 2])
+        at = mark + 2
+
+
+def _find(marks: re.Pattern[str], text: str, at: int) -> int:
+    if found := marks.search(text, at):
+        return found.start()
+    raise ValueError(f"the array {text[:80]!r} is not terminated")

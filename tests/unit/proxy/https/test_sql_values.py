@@ -75,7 +75,7 @@ def test_arrays_of_any_text_come_back(value: Any) -> None:
 def test_any_text_is_read_or_refused(text: str, oid: int) -> None:
     try:
         to_json("{" + text, oid)
-    except (ValueError, IndexError):
+    except ValueError:
         pass
 
 
