@@ -15,7 +15,8 @@ _RUN = {
     "zones": "--round-trip-ms 50 --seconds 2 --bulk-mb 16",
     "workloads": "",
     "sessions": "",
-    "interfaces": "",
+    "interfaces sql": "",
+    "interfaces": "api admin console",
     "pooler": "--clients 1000 --seconds 10",
     "sustained_ingest": "--scale 10 --seconds 5 --times 1",
     "record_kinds": "",
@@ -46,7 +47,7 @@ def main(names: list[str]) -> int:
     for entry, options in _RUN.items():
         if not names or entry.split()[0] in names:
             command = f"tests.benchmarks.bench_{entry} {options}".split()
-            if entry == "pooler":  # Debian 12's PgBouncer is too old
+            if entry in ("pooler", "interfaces sql"):  # Debian 12's PgBouncer is too old
                 command.insert(0, "tests.oracles.suites.other_release")
             print(time.strftime("-- %T python -m"), *command, flush=True)
             if subprocess.run([sys.executable, "-m", *command], check=False).returncode:

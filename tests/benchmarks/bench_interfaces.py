@@ -4,6 +4,7 @@ Run as root: ``python -m tests.benchmarks.bench_interfaces [--objects 500] [sql]
 
 SQL runs on one endpoint of neon-local, through the proxy with TLS and on open connections. The transports take turns, and each
 is compared with psycopg over TCP. The clients of TCP and HTTP parse each row; that of WebSocket only receives the bytes.
+Debian 12's PgBouncer is too old, so there the pooler is only timed through ``python -m tests.oracles.suites.other_release``.
 The other interfaces are timed in a new project, and again when it has ``--objects`` branches, endpoints, roles and tables, and
 the cluster as many API keys, a fifth as many snapshots, and a tenth as many projects. Each figure is the best of several runs.
 """
@@ -26,7 +27,7 @@ from neon_services.ground.tls import client_context
 from neon_services.local.processes import SCRIPTS
 from neon_services.protocols import pgwire
 from tests.benchmarks.table import row
-from tests.support.console_support import Project, new_tab, running_browser, running_site
+from tests.support.site_support import Project, running_site
 
 _ROWS = "select * from numbers"
 QUERIES = {
@@ -90,7 +91,7 @@ def time_sql(site, project):
     connect = partial(psycopg.connect, hostaddr="127.0.0.1", autocommit=True, prepare_threshold=None)
     with asyncio.Runner() as loop, connect(uri) as direct, connect(uri.replace(endpoint, f"{endpoint}-pooler")) as pooled:
         ways = {"TCP": lambda sql: direct.execute(sql).fetchall()}
-        if pooled.execute("select inet_client_addr()").fetchone() == (None,):  # Debian 12's PgBouncer is too old
+        if pooled.execute("select inet_client_addr()").fetchone() == (None,):  # PgBouncer uses the Unix socket
             ways["pooler"] = lambda sql: pooled.execute(sql).fetchall()
         for name, send in loop.run(web_transports(site, uri, stack)).items():
             ways[name] = lambda sql, send=send: loop.run(send(sql))
@@ -116,6 +117,8 @@ def time_admin(site, _):
 
 
 def time_console(site, project):
+    from tests.support.console_support import new_tab, running_browser  # the image that has the pooler has no browser
+
     pages = sorted({path.stem for path in STATIC.glob("pages/*.js")} - {"login"})
     with running_browser() as browser, new_tab(browser, site) as tab:
         tab.log_in(site.key)

@@ -1,6 +1,7 @@
 import pytest
 
-from tests.support.console_support import Project, new_tab, running_browser, running_site
+from tests.support.console_support import new_tab, running_browser
+from tests.support.site_support import Project, running_site
 
 
 @pytest.fixture(scope="package")

@@ -3,7 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
-from tests.support.console_support import Project
+from tests.support.site_support import Project
 
 pytestmark = [pytest.mark.long]
 

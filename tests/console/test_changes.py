@@ -4,8 +4,9 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.harness.waiting import wait_until
-from tests.support.console_support import LOCAL_TIME, Project
+from tests.support.console_support import LOCAL_TIME
 from tests.support.local_support import execute
+from tests.support.site_support import Project
 
 pytestmark = [pytest.mark.long]
 

@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.harness.waiting import wait_until
-from tests.support.console_support import Project
+from tests.support.site_support import Project
 
 pytestmark = [pytest.mark.long]
 

@@ -3,7 +3,8 @@
 import pytest
 from playwright.sync_api import expect
 
-from tests.support.console_support import LOCAL_TIME, new_tab, running_site
+from tests.support.console_support import LOCAL_TIME, new_tab
+from tests.support.site_support import running_site
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long, pytest.mark.quick]
 

@@ -12,7 +12,7 @@ from playwright.sync_api import expect
 from neon_services.compute_agent.sample_history import SampleHistory
 from neon_services.protocols.usage import Sample
 from tests.harness.waiting import wait_until
-from tests.support.console_support import Project
+from tests.support.site_support import Project
 
 pytestmark = [pytest.mark.long]
 

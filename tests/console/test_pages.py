@@ -4,7 +4,8 @@ import pytest
 from playwright.sync_api import expect
 
 from neon_services.control_plane.console.files import STATIC
-from tests.support.console_support import Project, new_tab
+from tests.support.console_support import new_tab
+from tests.support.site_support import Project
 
 pytestmark = [pytest.mark.long, pytest.mark.quick]
 

@@ -3,7 +3,8 @@
 import pytest
 from playwright.sync_api import expect
 
-from tests.support.console_support import Project, new_tab, running_browser, running_site
+from tests.support.console_support import new_tab, running_browser
+from tests.support.site_support import Project, running_site
 
 pytestmark = [pytest.mark.long]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from neon_services.local.processes import find_marked, kill
-from tests.support.console_support import Project, Site, running_site
+from tests.support.site_support import Project, Site, running_site
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 
