@@ -198,7 +198,7 @@ data_rows_to_json(const uint8_t *rows, size_t length, const char *shape, bool as
 	{
 		size = row_bytes(rows + at, length - at);
 		if (at > 0)
-			PUT(&output, ", ");
+			PUT(&output, ",");
 		put(&output, as_objects ? "{" : "[", 1);
 		if (size == 0 || !put_columns(&output, rows + at + HEAD_BYTES, rows + at + size, shape))
 			return -1;

@@ -22,7 +22,7 @@ enum
 extern size_t data_rows_span(const uint8_t *data, size_t length);
 
 /*
- * Write DataRow messages as JSON arrays or objects, with ", " between them.
+ * Write DataRow messages as JSON arrays or objects, with commas between them.
  *
  * "shape" has an entry for each column: a byte AS_..., the text that precedes
  * the value, and a NUL.  An empty entry ends it.  Bytes above ASCII are copied

@@ -27,7 +27,7 @@ def first_batch(messages: memoryview) -> memoryview:
 def shape_of(kinds: list[int], keys: list[str]) -> bytes:
     """Describe the columns for ``to_json``. A key is the JSON that precedes a value."""
     columns = enumerate(zip(kinds, keys, strict=True))
-    return "".join(f"{kind:c}{', ' if number else ''}{key}\0" for number, (kind, key) in columns).encode()
+    return "".join(f"{kind:c}{',' if number else ''}{key}\0" for number, (kind, key) in columns).encode()
 
 
 def to_json(batch: bytearray, shape: bytes, *, as_objects: bool, most: int) -> bytearray | None:

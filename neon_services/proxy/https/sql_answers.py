@@ -21,7 +21,7 @@ _dump = json.JSONEncoder(ensure_ascii=False).encode
 
 
 def _plain_rows(result: Result, kinds: list[int], *, arrays: bool) -> Iterator[Part]:
-    shape = data_rows.shape_of(kinds, ["" if arrays else f"{_dump(column.name)}: " for column in result.columns])
+    shape = data_rows.shape_of(kinds, ["" if arrays else f"{_dump(column.name)}:" for column in result.columns])
     for batch in result.batches:
         rows = data_rows.to_json(batch, shape, as_objects=not arrays, most=MAX_JSON_BYTES)
         if rows is None:
@@ -63,7 +63,7 @@ def _field(column: Column) -> dict[str, str | int]:
 def _parts(result: Result, *, raw: bool, arrays: bool) -> Iterator[Part]:
     yield f'{{"fields": {_dump([_field(column) for column in result.columns])}, "rows": ['.encode()
     for number, rows in enumerate(_rows(result, raw=raw, arrays=arrays)):
-        yield b", " + rows if number else rows
+        yield b"," + rows if number else rows
     command, *counts = result.tag.split(" ")
     count = int(counts[-1]) if counts and counts[-1].isdecimal() else None
     yield f"], {_dump({'command': command, 'rowCount': count, 'rowAsArray': arrays})[1:]}".encode()
