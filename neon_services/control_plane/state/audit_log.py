@@ -8,7 +8,6 @@ import contextlib
 import itertools
 import logging
 import time
-from pathlib import PurePosixPath
 from typing import Annotated
 
 import msgspec
@@ -55,7 +54,7 @@ def day_of(seconds: float) -> str:
 
 
 def _id_of(key: str) -> int:
-    return int(PurePosixPath(key).stem)
+    return int(key.rpartition("/")[2].removesuffix(".json"))
 
 
 class AuditLog:

@@ -94,16 +94,16 @@ class LocalFsStorage(Threaded):
             start = self._path(base) if base else self._root
             found = []
             for directory, _, names in os.walk(start, onerror=unreadable):
-                relative = Path(directory).relative_to(self._root)
-                for key in (str(relative / name) for name in names):
-                    if key.startswith(prefix) and not key.endswith(_STAGED):
+                parent = "".join(f"{part}/" for part in Path(directory).relative_to(self._root).parts)
+                for name in names:
+                    if (key := parent + name).startswith(prefix) and not key.endswith(_STAGED):
                         try:
-                            status = (self._root / key).stat()
+                            status = os.stat(f"{directory}/{name}")  # noqa: PTH116 - a Path takes longer than the call
                         except OSError as error:
                             unreadable(error)
                         else:
                             found.append(StoredObject(key, status.st_size, status.st_mtime))
-            return sorted(found)
+            return sorted(found, key=lambda listed: listed.key)
 
         def unreadable(error: OSError) -> None:
             if not isinstance(error, FileNotFoundError):  # nothing below this prefix, or just deleted
