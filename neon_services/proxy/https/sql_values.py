@@ -21,8 +21,8 @@ _ELEMENT = {199: 114, 1000: 16, 1005: 21, 1007: 23, 1021: 700, 1022: 701, 3807: 
 _ELEMENT |= dict.fromkeys(map(int, _TEXT_ARRAYS.split()), _TEXT)
 _KINDS = {_BOOL: AS_BOOLEAN} | dict.fromkeys(_INTEGERS, AS_INTEGER) | dict.fromkeys(_FLOATS, AS_FLOAT)
 _KINDS |= dict.fromkeys(_JSON, AS_JSON) | dict.fromkeys(_ELEMENT, 0)
-#: One search finds the nearer mark. A search for each could read the rest of the array for every item.
-_ITEM_END, _QUOTE_OR_ESCAPE = re.compile("[,}]"), re.compile(r'["\\]')
+#: One search finds the nearest mark. A search for each could read the rest of the array for every item.
+_QUOTE_OR_BRACE, _QUOTE_OR_ESCAPE = re.compile('["{}]'), re.compile(r'["\\]')
 
 
 def parse_body(content: str | bytearray) -> Any:
@@ -96,8 +96,8 @@ def _parse_array(text: str, element: int) -> list[Any]:
             item, at = _quoted(text, at + 1)
             stack[-1].append(to_json(item, element))
         else:
-            end = _find(_ITEM_END, text, at)
-            stack[-1].append(None if text[at:end] == "NULL" else to_json(text[at:end], element))
+            end = _find(_QUOTE_OR_BRACE, text, at)
+            stack[-1] += [None if item == "NULL" else to_json(item, element) for item in text[at:end].split(",") if item]
             at = end
 
 
