@@ -55,7 +55,7 @@ from neon_services.control_plane.state.log import ControlLog, check_store
 from neon_services.control_plane.state.log_copy import LogCopy
 from neon_services.control_plane.state.log_pruning import keep_pruning, refuse_unreadable
 from neon_services.control_plane.state.log_repair import LogRepair
-from neon_services.control_plane.state.secrets import PasswordSeal, new_api_key
+from neon_services.control_plane.state.secrets import PasswordSeal
 from neon_services.ground.auth import KeyRing
 from neon_services.ground.cluster_epoch import wait_for_end
 from neon_services.ground.disk_watch import DiskWatch
@@ -70,7 +70,7 @@ from neon_services.ground.storage.filling import refuse_incomplete
 from neon_services.ground.supervision import supervise
 from neon_services.protocols import extensions, shared_options
 from neon_services.protocols.admin_commands import Command, operator_name
-from neon_services.protocols.development import check_given_key
+from neon_services.protocols.development import LOCAL_KEY_NAME, check_given_key, new_api_key
 from neon_services.protocols.oidc_settings import read_oidc_settings
 
 log = logging.getLogger(__name__)
@@ -126,6 +126,9 @@ def make_parser() -> argparse.ArgumentParser:
         type=Path,
         metavar="DIR",
         help="keep a copy of the state here, to restore a lost control log",
+    )
+    run.add_argument(
+        "--first-api-key-file", type=Path, metavar="FILE", help="API key that an empty control log begins with, for neon-local"
     )
     run.add_argument("--auth-private-key-file", type=Path, metavar="FILE", help="Ed25519 key that signs tokens for services")
     run.add_argument(
@@ -244,6 +247,9 @@ async def _run(arguments: argparse.Namespace) -> int:
     limits = Limits(arguments.projects_limit, arguments.branches_limit, arguments.max_autoscaling_limit)
     usage, audit_log, log_repair = UsageLedger(), AuditLog(storage), LogRepair(control_log)
     await usage.load(storage)
+    if arguments.first_api_key_file is not None and not control_log.number:  # a key that was revoked must not come back
+        first = check_given_key(arguments.first_api_key_file.read_text().strip())
+        await _store_key(control_log, audit_log, first, KeyBody(LOCAL_KEY_NAME))
     reconciler = Reconciler(control_log, Attachments(nodes), timelines, computes, memberships, watch, usage.wal_rates)
     failover = Failover(control_log, probes, computes, reconciler)
     diagnosis = Diagnosis(control_log, nodes, watch, usage, log_repair, lambda: failover.waits)
@@ -316,6 +322,13 @@ async def _save_key_uses(services: Services) -> None:
         log.warning("the last uses of API keys are not stored: %s", str(error) or "the bucket does not answer")
 
 
+async def _store_key(control_log: ControlLog, audit_log: AuditLog, key: str, wish: KeyBody) -> None:
+    made = make_key(key, wish)
+    await control_log.decide(f"API key {wish.key_name}", lambda state: add_key(state, made, control_log.number))
+    command = Command("neon-api-key", operator_name(), subject=wish.key_name, project=made.project, outcome="succeeded")
+    audit_log.record(event_of(command, audit_log.new_id(), control_log.state))
+
+
 async def _make_key(arguments: argparse.Namespace) -> int:
     key = check_given_key(sys.stdin.read().strip()) if arguments.stdin else new_api_key()
     storage = _open_storage(arguments.remote_storage)
@@ -324,14 +337,11 @@ async def _make_key(arguments: argparse.Namespace) -> int:
     wish = KeyBody(
         arguments.name, arguments.project, arguments.read_only, arguments.role, arguments.expires_at, arguments.branch
     )
-    made = make_key(key, wish)
-    await control_log.decide(f"API key {arguments.name}", lambda state: add_key(state, made, control_log.number))
+    audit_log = AuditLog(storage)
+    await _store_key(control_log, audit_log, key, wish)
     print(key)
     if arguments.project == "":
         print("warning: --project is empty, so this key is for all projects", file=sys.stderr)
-    audit_log = AuditLog(storage)
-    command = Command("neon-api-key", operator_name(), subject=arguments.name, project=made.project, outcome="succeeded")
-    audit_log.record(event_of(command, audit_log.new_id(), control_log.state))
     await audit_log.close()
     await storage.close()
     return 0

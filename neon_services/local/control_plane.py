@@ -24,11 +24,12 @@ from neon_services.local.processes import (
     write_private,
 )
 from neon_services.local.tokens import Tokens
+from neon_services.protocols.development import LOCAL_KEY_NAME, new_api_key
 
 ZONE = "db.localhost"
 _OWNER, _DATABASE = "neondb_owner", "neondb"
 _DAYS = 3650
-_LOCAL_KEY, _CONSOLE_KEY = "local", "neon-local link"
+_CONSOLE_KEY = "neon-local link"
 
 
 def for_drivers(uri: str) -> str:
@@ -95,6 +96,15 @@ class ControlPlane:
             self.wait_for(process)
         self.find_key()
 
+    def offer_first_key(self, key: str) -> None:
+        """Have a new directory's control plane begin with this API key, or with a random one.
+
+        Adding a key later takes a second process, which imports as much as the control plane.
+        """
+        if not (path := self.base / "api-key").exists():
+            write_private(path, f"{key or new_api_key()}\n")
+            self.process.argv += [f"--first-api-key-file={path}"]
+
     def find_key(self, key: str = "", spawn: Spawn = execute) -> None:
         """Take the directory's API key, or make one. ``key`` replaces it."""
         path = self.base / "api-key"
@@ -103,7 +113,7 @@ class ControlPlane:
         if not self._is_key_known():  # it is new, or a user has revoked it
             self.key = self._add_key(key, spawn)
             if key:
-                self._revoke_earlier_keys(_LOCAL_KEY)
+                self._revoke_earlier_keys(LOCAL_KEY_NAME)
         if self.key != stored:
             write_private(path, f"{self.key}\n")
 
@@ -120,7 +130,7 @@ class ControlPlane:
             return False
 
     def _add_key(self, given: str, spawn: Spawn) -> str:
-        command = [str(SCRIPTS / "control_plane"), "api-key", "--name", _LOCAL_KEY, *(["--stdin"] if given else [])]
+        command = [str(SCRIPTS / "control_plane"), "api-key", "--name", LOCAL_KEY_NAME, *(["--stdin"] if given else [])]
         command += ["--remote-storage", services.bucket_option(self.base)]
         try:
             return output_of(spawn, command, given)

@@ -122,7 +122,8 @@ class LocalCluster(Cluster):
 
     def _start_services(self) -> None:
         """Start the services side by side, and wait until all answer. The proxy of a default project is left for later."""
-        control = self.control
+        control, key = self.control, self._wanted.api_key if self._wanted else ""
+        control.offer_first_key(key)
         front = [control.process, control.agent, *[control.proxy] * (self._default is None)]
         for process in (*front, self.broker, *(safekeeper.process for safekeeper in self.safekeepers)):
             self._start(process)
@@ -131,7 +132,7 @@ class LocalCluster(Cluster):
             self._start(self.pageserver)
         control.wait_for(control.process)
         control.register(self)
-        control.find_key(self._wanted.api_key if self._wanted else "", self._forks.spawn)
+        control.find_key(key, self._forks.spawn)
         self._console_key = control.renew_console_key()
         if self.state.created:  # by a version without a control plane, whose tenant the pageserver would otherwise detach
             if not control.projects():

@@ -1,12 +1,20 @@
 """What neon-local, the proxy and the control plane agree on for a development cluster."""
 
 import re
+import secrets
+import string
 
 from neon_services.ground.errors import ConfigError
 
 #: The proxy sets this header on a request that came without TLS. A browser would not keep a secure cookie then.
 CLEARTEXT_HEADER = "Neon-Cleartext"
+LOCAL_KEY_NAME = "local"  #: the name of the API key in the directory of neon-local
 _KEY_MIN, _KEY_MAX = 16, 200
+
+
+def new_api_key() -> str:
+    """Return a random key for ``/api/v2``."""
+    return "napi_" + "".join(secrets.choice(string.ascii_letters + string.digits) for _ in range(48))
 
 
 def check_given_key(key: str) -> str:

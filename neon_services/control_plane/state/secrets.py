@@ -31,11 +31,6 @@ def new_password() -> str:
     return "npg_" + "".join(secrets.choice(_ALPHABET) for _ in range(24))
 
 
-def new_api_key() -> str:
-    """Return a random key for ``/api/v2``."""
-    return "napi_" + "".join(secrets.choice(_ALPHABET) for _ in range(48))
-
-
 def api_key_hash(key: str) -> str:
     """Return the stored hash of an API key. A key has 285 random bits, so one round is enough."""
     return hashlib.sha256(key.encode()).hexdigest()

@@ -19,9 +19,10 @@ from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Refused, State
 from neon_services.control_plane.state.people import ApiKey, ProjectRole
 from neon_services.control_plane.state.rights import Caller, all_keys, table_of
-from neon_services.control_plane.state.secrets import api_key_hash, new_api_key
+from neon_services.control_plane.state.secrets import api_key_hash
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
+from neon_services.protocols.development import new_api_key
 
 PERSONAL_KEYS_MAX = 100  #: for each user
 SAVE_USES_S = 300.0
