@@ -5,9 +5,9 @@ It stays in the foreground until Ctrl-C. The next start continues with the same 
 """
 
 import argparse
+import atexit
 import ipaddress
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -17,13 +17,21 @@ from pathlib import Path
 from neon_services import __version__
 from neon_services.ground.errors import NeonError
 from neon_services.ground.process import PidFile, adopt_orphans
-from neon_services.local import extensions as local_extensions
-from neon_services.local import postgres_env, services
-from neon_services.local.default_project import FREE_MB_MIN
+from neon_services.local import postgres_env
 from neon_services.local.directory import path_for_sockets, prepare_directory
+from neon_services.local.fork_server import ForkServer
 from neon_services.local.libraries import compile_libraries
-from neon_services.local.local_cluster import LocalCluster
-from neon_services.local.processes import AS_USER, DEFAULT_DATA, IN_CLONE, LIBRARIES, REPOSITORY, USER, end_leftovers
+from neon_services.local.processes import (
+    AS_USER,
+    DEFAULT_DATA,
+    IN_CLONE,
+    LIBRARIES,
+    POSTGRES,
+    REPOSITORY,
+    USER,
+    end_leftovers,
+    installed_majors,
+)
 from neon_services.local.supervisor import owning_descendants, report
 from neon_services.protocols.extensions import check_names
 
@@ -88,21 +96,11 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--listen",
         type=ipaddress.ip_address,
-        default=services.HOST,
+        default="127.0.0.1",
         metavar="ADDRESS",
         help="serve Postgres, the console and the API on this address, such as 0.0.0.0; needs a directory of --postgres-env",
     )
     return parser
-
-
-def drop_old_caches(data: Path) -> None:
-    """Delete the caches that killed computes have left, if the disk is nearly full.
-
-    Their next start would do that, but needs free space for WAL first.
-    """
-    if shutil.disk_usage(data).free >> 20 < FREE_MB_MIN:
-        for cache in data.glob("compute_agent/*/pgdata"):
-            shutil.rmtree(cache)
 
 
 def run(
@@ -113,30 +111,37 @@ def run(
     oidc_config: Path | None = None,
     extensions: Sequence[str] = (),
     wanted: postgres_env.PostgresEnv | None = None,
-    listen: str = services.HOST,
+    listen: str,
 ) -> None:
     """Run the cluster until a stop signal. Raises NeonError when something fails or ends by itself."""
     began = time.monotonic()
     if AS_USER:
         os.umask(0o022)  # the services' user must read what root makes for it; secrets get their own modes
     if not IN_CLONE and not os.environ.get("NEON_LIB_DIR"):
-        compile_libraries(REPOSITORY / "postgres_ext", services.POSTGRES, LIBRARIES)
-    majors = services.installed_majors()
+        compile_libraries(REPOSITORY / "postgres_ext", POSTGRES, LIBRARIES)
+    majors = installed_majors()
     prepare_directory(data)
     lock = PidFile(data / "lock")
+    if AS_USER:
+        print(f"the services run as the user {USER}, because Postgres refuses root")
+    if end_leftovers(data):
+        print("stopped the processes left by an earlier run")
+    forks = ForkServer(data)
+    atexit.register(forks.close)
+    # These imports take a while, and the fork server does its own meanwhile.
+    from neon_services.local import extensions as local_extensions
+    from neon_services.local import services
+    from neon_services.local.local_cluster import LocalCluster, drop_old_caches
+
     enabled = local_extensions.enable(data, extensions, majors)
     if encrypt:
         services.make_root_key(data)
     if (data / services.ROOT_KEY).exists():
         print(f"the bucket is encrypted, and cannot be read without {data / services.ROOT_KEY}")
-    if AS_USER:
-        print(f"the services run as the user {USER}, because Postgres refuses root")
-    if end_leftovers(data):
-        print("stopped the processes left by an earlier run")
     drop_old_caches(data)
     adopt_orphans()
     with owning_descendants():
-        cluster = LocalCluster(data, majors, cache_limit_mb, wanted, listen)
+        cluster = LocalCluster(data, forks, majors, cache_limit_mb, wanted, listen)
         cluster.control.process.argv += [f"--extensions={','.join(enabled)}"] if enabled else []
         if oidc_config is not None:
             cluster.enable_sign_in(oidc_config)

@@ -19,6 +19,7 @@ from neon_services.local.processes import (
     Spawn,
     execute,
     give_to_services,
+    installed_majors,
     make_directory,
     output_of,
     write_private,
@@ -160,7 +161,7 @@ class ControlPlane:
             body = {"host": services.HOST, "port": member.pg_port, "http_port": member.http_port}
             place = {"availability_zone_id": f"az{member.id}", "standalone": len(cluster.safekeepers) == 1}
             self.operate("POST", f"/safekeeper/{member.id}", body | place)
-        body = {"url": self._agent_url, "pg_versions": sorted(services.installed_majors())}
+        body = {"url": self._agent_url, "pg_versions": sorted(installed_majors())}
         self.operate("POST", "/compute_host/compute1", body)
 
     def call(self, method: str, path: str, body: Any = None) -> Any:

@@ -4,10 +4,12 @@ Importing them takes most of a service's start and of its idle memory. The serve
 environment, so a service inherits nothing from neon-local. It forks twice, which makes the service a child of neon-local.
 """
 
+import contextlib
 import gc
 import importlib
 import json
 import os
+import signal
 import socket
 import sys
 from functools import partial
@@ -22,10 +24,15 @@ from neon_services.local.processes import Child, Forked, Process, execute, wait_
 
 #: What several services import. No module of a service may be here, because its metrics would appear in all services.
 _SHARED = {
-    "": "aiohttp.web crc32c grpc isal.isal_zlib msgspec numpy prometheus_client.core tarfile uvloop zstandard",
+    "": "aiohttp.web crc32c encodings.idna msgspec prometheus_client.core uvloop",
     "neon_services.ground.": "auth disk_gate http_access openapi remote_storage supervision",
-    "neon_services.protocols.": "branch_copy broker_client catalogs collations differences extensions follow health links "
-    "page_keys pgclient pgserver replication_stream row_history safekeeper_messages usage",
+    "neon_services.protocols.": "branch_copy catalogs collations differences extensions follow health links pgclient "
+    "row_history safekeeper_messages usage",
+}
+#: The control plane needs none of these, so it can start while they are imported.
+FOR_STORAGE = {
+    "": "grpc isal.isal_zlib numpy tarfile zstandard",
+    "neon_services.protocols.": "broker_client page_keys pgserver replication_stream",
     "neon_services.wal.": "control_data decoder framing record_kinds xact",
 }
 _MESSAGE_BYTES = 1 << 20
@@ -33,16 +40,24 @@ _ROOM_FOR_TITLES = " " * 8192  # a service's command line replaces this argument
 
 
 class ForkServer:
-    """neon-local's handle of the server. Call ``adopt_orphans`` first."""
+    """neon-local's handle of the server. Call ``adopt_orphans`` before ``spawn``."""
 
     def __init__(self, data: Path) -> None:
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         command = [sys.executable, "-P", "-m", __name__, _ROOM_FOR_TITLES]
-        # The threads of numpy's OpenBLAS would have to be stopped at each fork.
-        environment = Process("fork_server", command, data / "fork_server", {"OPENBLAS_NUM_THREADS": "1"}).environment
+        tuning = {
+            "OPENBLAS_NUM_THREADS": "1",  # the threads of numpy's OpenBLAS would have to be stopped at each fork
+            "MALLOC_ARENA_MAX": "1",  # malloc_trim does not return the free end of another thread's heap
+        }
+        environment = Process("fork_server", command, data / "fork_server", tuning).environment
         with theirs:
             files = theirs.fileno(), 2, 2
             self._process = execute(command, Path("/"), environment, files, die_with_parent(os.getpid(), "KILL"))
+
+    def load(self, modules: dict[str, str]) -> None:
+        """Have the server import these modules, by package, for all later services. This does not wait for it."""
+        with contextlib.suppress(ConnectionError):  # the next spawn reports the server's end
+            self._socket.send(json.dumps(modules).encode())
 
     def spawn(self, argv: list[str], directory: Path, environment: dict[str, str], files: tuple[int, int, int]) -> Child:
         """Start the service that the name of ``argv[0]`` stands for. It dies with this process. Raises NeonError."""
@@ -54,8 +69,9 @@ class ForkServer:
 
     def close(self) -> None:
         """End the server. The services keep running."""
-        self._socket.close()
+        self._process.send_signal(signal.SIGKILL)  # it has nothing to save, and may still be importing
         self._process.wait()
+        self._socket.close()
 
 
 def _run(argv: list[str], directory: str, owner: int, go_between: int) -> int:
@@ -87,15 +103,34 @@ def _fork_again(message: bytes, files: list[int], owner: int, answer: int) -> No
     become(argv[0], partial(_run, argv, directory, owner, go_between), argv[1:], environment)
 
 
-def main() -> None:
-    """Start a service for each message, until neon-local closes the socket."""
-    owner, requests = os.getppid(), socket.socket(fileno=os.dup(0))
-    gc.disable()
-    for package, names in _SHARED.items():
+def _import(modules: dict[str, str]) -> None:
+    for package, names in modules.items():
         for name in names.split():
             importlib.import_module(package + name)
+
+
+def _warm_up_openssl() -> None:
+    """Check a signature, because OpenSSL builds its tables at first use, and each service would have a megabyte of its own."""
+    from cryptography.hazmat.primitives import serialization as forms
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    key = Ed25519PrivateKey.from_private_bytes(bytes(32))
+    key.public_key().verify(key.sign(b""), b"")
+    forms.load_pem_public_key(key.public_key().public_bytes(forms.Encoding.PEM, forms.PublicFormat.SubjectPublicKeyInfo))
+
+
+def main() -> None:
+    """Start a service for each message with descriptors, and import the modules of any other message."""
+    owner, requests = os.getppid(), socket.socket(fileno=os.dup(0))
+    gc.disable()
+    _import(_SHARED)
+    _warm_up_openssl()
     share_objects()
     while (request := socket.recv_fds(requests, _MESSAGE_BYTES, 3))[0]:
+        if not request[1]:
+            _import(json.loads(request[0]))
+            share_objects()
+            continue
         reader, writer = os.pipe()
         if (go_between := os.fork()) == 0:
             _fork_again(request[0], request[1], owner, writer)
@@ -108,4 +143,3 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
-    os._exit(0)  # neon-local waits, and unloading the libraries takes a tenth of a second

@@ -1,6 +1,7 @@
 """The processes of one neon-local directory: how they start and stop, and what the user is told about them."""
 
 import shlex
+import shutil
 import sys
 import time
 import urllib.error
@@ -14,8 +15,8 @@ from neon_services.ground.net import Endpoint as Address
 from neon_services.local import services
 from neon_services.local.cluster import Cluster
 from neon_services.local.control_plane import ControlPlane, for_drivers
-from neon_services.local.default_project import READY, RECORD, DefaultProject
-from neon_services.local.fork_server import ForkServer
+from neon_services.local.default_project import FREE_MB_MIN, READY, RECORD, DefaultProject
+from neon_services.local.fork_server import FOR_STORAGE, ForkServer
 from neon_services.local.postgres_env import PostgresEnv
 from neon_services.local.processes import Process, ServiceFailed, write_private
 from neon_services.local.state import PORTS, choose_ports, claim, read_state
@@ -26,19 +27,30 @@ from neon_services.protocols.oidc_settings import read_oidc_settings
 _OIDC_COPY = "control_plane-oidc.json"  # the services' user may be unable to read the original
 
 
+def drop_old_caches(data: Path) -> None:
+    """Delete the caches that killed computes have left, if the disk is nearly full.
+
+    Their next start would do that, but needs free space for WAL first.
+    """
+    if shutil.disk_usage(data).free >> 20 < FREE_MB_MIN:
+        for cache in data.glob("compute_agent/*/pgdata"):
+            shutil.rmtree(cache)
+
+
 class LocalCluster(Cluster):
     """The cluster of one directory: storage, control plane, one compute host and a proxy."""
 
     def __init__(
         self,
         data: Path,
+        forks: ForkServer,
         majors: list[int],
         cache_limit_mb: int = 0,
         wanted: PostgresEnv | None = None,
         listen: str = services.HOST,
     ) -> None:
         """Read the state, or make a new one. Raises ConfigError."""
-        self._forks = ForkServer(data)  # first, so that it imports meanwhile
+        self._forks = forks
         # More safekeepers on the container's one volume would protect nothing, and each needs memory.
         self.state = read_state(data / "state.json", majors, safekeepers=3 if wanted is None else 1)
         if wanted is not None:  # applications rely on these
@@ -124,7 +136,9 @@ class LocalCluster(Cluster):
         """Start the services side by side, and wait until all answer. The proxy of a default project is left for later."""
         control, key = self.control, self._wanted.api_key if self._wanted else ""
         control.offer_first_key(key)
-        front = [control.process, control.agent, *[control.proxy] * (self._default is None)]
+        self._start(control.process)
+        self._forks.load(FOR_STORAGE)
+        front = [control.agent, *[control.proxy] * (self._default is None)]
         for process in (*front, self.broker, *(safekeeper.process for safekeeper in self.safekeepers)):
             self._start(process)
         self.write_pageserver_config()
@@ -154,11 +168,12 @@ class LocalCluster(Cluster):
             except urllib.error.HTTPError as error:
                 if error.code != 503:
                     return
-            time.sleep(0.02)
+            time.sleep(0.005)
         raise ServiceFailed(self.pageserver)
 
     def _start_default_project(self, default: DefaultProject) -> None:
         """Start the default project, and the proxy last, so that its port is closed until a query succeeds."""
+        self._forks.load({"neon_services.proxy.": "main"})  # no other service follows, which would inherit its metrics
         default.start()
         self.control.proxy.argv += [f"--default-project={default.record.project}"]
         self._start(self.control.proxy)

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 from neon_services.ground import cores, linux
 from neon_services.ground.durable import sync_directory
-from neon_services.ground.errors import NeonError
+from neon_services.ground.errors import ConfigError, NeonError
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SCRIPTS = Path(sys.executable).parent
@@ -39,11 +39,26 @@ def _own_directory(variable: str, in_home: str, of_root: str) -> Path:
 DEFAULT_DATA = REPOSITORY / ".cache" / "local" if IN_CLONE else _own_directory("XDG_DATA_HOME", "~/.local/share", "/var/lib")
 _CACHE = _own_directory("XDG_CACHE_HOME", "~/.cache", "/var/cache") / hashlib.sha256(bytes(REPOSITORY)).hexdigest()[:12]
 LIBRARIES = Path(os.environ.get("NEON_LIB_DIR") or (REPOSITORY / "build" / "lib" if IN_CLONE else _CACHE)).resolve()
+POSTGRES = Path(os.environ.get("NEON_PG_DISTRIB_DIR") or "/usr/lib/postgresql").absolute()
 #: Postgres refuses to run as root: when root starts the services, they run as this user.
 USER = "postgres"
 AS_USER: dict[str, Any] = {"user": USER, "group": USER, "extra_groups": []} if os.geteuid() == 0 else {}
 #: This variable in each process's environment names the directory that the process belongs to.
 _MARK = "NEON_LOCAL_DIRECTORY"
+
+
+def installed_majors() -> list[int]:
+    """Return the Postgres majors here for which the libraries are built. Raises ConfigError that says how to get one."""
+    majors = [int(path.parent.parent.name) for path in POSTGRES.glob("[0-9]*/bin/postgres")]
+    if not majors:
+        raise ConfigError(f"there is no Postgres server in {POSTGRES}. Install it: sudo tools/install-packages server")
+    built = [major for major in majors if (LIBRARIES / f"pg{major}" / "neon.so").exists()]
+    if not built:
+        raise ConfigError(
+            f"the libraries for Postgres {max(majors)} are not in {LIBRARIES}. Compile them: make ext "
+            "(what that needs: sudo tools/install-packages build)"
+        )
+    return built
 
 
 class Child(Protocol):

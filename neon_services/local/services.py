@@ -6,7 +6,6 @@ Everything listens on 127.0.0.1 only. A service's files are in ``<base>/<name>``
 import functools
 import hashlib
 import json
-import os
 import secrets
 import ssl
 import time
@@ -20,27 +19,12 @@ from typing import Any
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.signing import Scope
-from neon_services.local.processes import LIBRARIES, SCRIPTS, Process, ServiceFailed, make_directory, write_private
+from neon_services.local.processes import POSTGRES, SCRIPTS, Process, ServiceFailed, make_directory, write_private
 from neon_services.local.tokens import Tokens
 
 HOST = "127.0.0.1"
 SUPERUSER = "cloud_admin"
 ROOT_KEY = "root.key"
-POSTGRES = Path(os.environ.get("NEON_PG_DISTRIB_DIR") or "/usr/lib/postgresql").absolute()
-
-
-def installed_majors() -> list[int]:
-    """Return the Postgres majors here for which the libraries are built. Raises ConfigError that says how to get one."""
-    majors = [int(path.parent.parent.name) for path in POSTGRES.glob("[0-9]*/bin/postgres")]
-    if not majors:
-        raise ConfigError(f"there is no Postgres server in {POSTGRES}. Install it: sudo tools/install-packages server")
-    built = [major for major in majors if (LIBRARIES / f"pg{major}" / "neon.so").exists()]
-    if not built:
-        raise ConfigError(
-            f"the libraries for Postgres {max(majors)} are not in {LIBRARIES}. Compile them: make ext "
-            "(what that needs: sudo tools/install-packages build)"
-        )
-    return built
 
 
 def _opener(*handlers: urllib.request.BaseHandler) -> urllib.request.OpenerDirector:
@@ -88,7 +72,7 @@ def wait_ready(process: Process, url: str, timeout: float = 60.0) -> None:
             return
         if status == "failed":
             break
-        time.sleep(max(0.02, waited_s / 50))  # on a slow host, frequent polls delay the start
+        time.sleep(max(0.005, waited_s / 50))  # on a slow host, frequent polls delay the start
     raise ServiceFailed(process)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from neon_services.local.services import installed_majors
+from neon_services.local.processes import installed_majors
 from tests.support.control_plane_support import running_whole
 from tests.support.follow_support import Follows, Sources
 from tests.support.upgrade_support import Upgradable, UpgradeFailed

@@ -23,7 +23,7 @@ from neon_services.local.cluster import Cluster as LocalCluster
 from neon_services.local.processes import LIBRARIES as LIBRARIES
 from neon_services.local.processes import REPOSITORY as REPOSITORY
 from neon_services.local.processes import SCRIPTS as SCRIPTS
-from neon_services.local.processes import USER, Process, descendants, kill, make_directory
+from neon_services.local.processes import USER, Process, descendants, installed_majors, kill, make_directory
 from neon_services.local.services import Safekeeper as Safekeeper
 from neon_services.local.services import http as http
 from neon_services.local.tokens import Tokens
@@ -35,7 +35,7 @@ PASSWORD = services.SUPERUSER
 
 def installed_major() -> int:
     """The newest Postgres major that can be used here."""
-    return max(services.installed_majors())
+    return max(installed_majors())
 
 
 def client_environment() -> dict[str, str]:

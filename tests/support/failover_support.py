@@ -12,7 +12,7 @@ from neon_services.control_plane.state.log import ControlLog
 from neon_services.ground.auth import Scope
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local import services
-from neon_services.local.processes import give_to_services, kill, make_directory
+from neon_services.local.processes import give_to_services, installed_majors, kill, make_directory
 from tests.harness.ports import first_agent_port
 from tests.support.cluster import descendants, free_port, wait_until
 from tests.support.control_plane_support import Project, Whole, running_whole
@@ -88,7 +88,7 @@ class Redundant(Whole):
         super().start()
         self.control.operate("DELETE", "/compute_host/compute1")
         self.control.agent.kill()
-        majors = sorted(services.installed_majors())
+        majors = sorted(installed_majors())
         for host in self.hosts.values():
             host.start()
             body = {"url": f"http://127.0.0.1:{host.link.port}", "pg_versions": majors, "zone": host.name}

@@ -6,7 +6,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from neon_services.local.services import POSTGRES, installed_majors
+from neon_services.local.processes import installed_majors
+from neon_services.local.services import POSTGRES
 
 PG_MAJOR = max(installed_majors())
 PG_BIN = POSTGRES / str(PG_MAJOR) / "bin"

@@ -9,8 +9,8 @@ from pathlib import Path
 import psycopg
 
 from neon_services.local.control_plane import for_drivers
-from neon_services.local.processes import end_leftovers, make_directory
-from neon_services.local.services import http, installed_majors
+from neon_services.local.processes import end_leftovers, installed_majors, make_directory
+from neon_services.local.services import http
 from neon_services.local.state import read_state
 from tests.support.cluster import free_port
 from tests.support.local_support import Local, execute

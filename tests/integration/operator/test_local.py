@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from neon_services.local.processes import SCRIPTS, find_marked, give_to_services, kill
-from neon_services.local.services import http, installed_majors
+from neon_services.local.processes import SCRIPTS, find_marked, give_to_services, installed_majors, kill
+from neon_services.local.services import http
 from neon_services.local.state import read_state
 from tests.harness.manual import REPOSITORY, documented
 from tests.harness.manual.shell import Shell

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from debian_images.shell import say
-from neon_services.local.services import installed_majors
+from neon_services.local.processes import installed_majors
 from tests.harness import profile
 from tests.oracles.differential import logical
 from tests.oracles.differential.bench import Bench, running_bench

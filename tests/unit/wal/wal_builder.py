@@ -3,7 +3,7 @@
 import random
 
 from neon_services.ground.lsn import Lsn
-from neon_services.local.services import installed_majors
+from neon_services.local.processes import installed_majors
 from neon_services.wal.framing import RM_XLOG, XLOG_SWITCH, build_record, place_record, record_end, record_start
 
 #: The decoder is a library that is compiled for one major, and this machine has only its own.
