@@ -172,6 +172,14 @@ def test_a_service_that_dies_is_named_and_the_rest_stopped(local: Local) -> None
     assert f"error: safekeeper2 was killed by SIGKILL. Its log {local.data}/safekeeper2.log ends with:" in local.text
 
 
+def test_ctrl_c_during_the_imports_prints_no_traceback(local):
+    modules = local.data.with_name("modules")
+    modules.mkdir()
+    (modules / "argparse.py").write_text("import signal; signal.raise_signal(signal.SIGINT)")
+    done = subprocess.run(local.argv, env=os.environ | {"PYTHONPATH": str(modules)}, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 @pytest.mark.long
 def test_the_command_is_killed_in_its_first_start(local: Local) -> None:
     """The next start ends what is left of it, and finishes the work."""
