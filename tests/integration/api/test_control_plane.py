@@ -9,13 +9,14 @@ import signal
 import subprocess
 import threading
 import time
+import urllib.error
 
 import psycopg
 import pytest
 
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local import services
-from neon_services.local.processes import kill
+from neon_services.local.processes import kill, write_private
 from tests.support.cluster import descendants, free_port, wait_until
 from tests.support.control_plane_support import Project, Whole
 
@@ -34,6 +35,17 @@ def test_a_branch_has_every_commit_that_was_acknowledged_before(whole: Whole) ->
             assert project.query("select max(n), count(*) from t", branch) == [(n, n + 1)]
             project.api("DELETE", f"{project.path}/branches/{branch}")
     assert [branch["name"] for branch in project.api("GET", f"{project.path}/branches")["branches"]] == ["main"]
+
+
+def test_a_first_api_key_does_not_enter_a_log_that_has_entries(whole: Whole) -> None:
+    control, key = whole.control, "a-key-that-may-have-been-revoked"
+    write_private(control.base / "first-key", key)
+    control.process.stop()
+    control.process.argv += [f"--first-api-key-file={control.base / 'first-key'}"]
+    control.process.start()
+    control.wait_for(control.process)
+    with pytest.raises(urllib.error.HTTPError, match="401"):
+        services.http("GET", f"{control.url}/api/v2/projects", token=key)
 
 
 def test_a_branch_has_what_its_pageserver_has_yet_to_receive(whole: Whole) -> None:
