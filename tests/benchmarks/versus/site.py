@@ -75,11 +75,6 @@ class Site(Cluster):
         self.shell(host, 'mkdir -p "${1%/*}"; printf %s "$2" > "$1"', path, text)
 
     def throttle(self, disk: Disk) -> None:
-        # Discards keep the images small, but they stall a loop device as they stall no real disk.
-        for home in map(self._home_of, SERVERS):
-            subprocess.run(["mount", "-o", f"remount,{'no' if disk.iops else ''}discard", home], check=True)
-            if not disk.iops:
-                subprocess.run(["fstrim", home], check=True)
         limits = {"iops": disk.iops, "bps": disk.megabytes << 20}
         for device in self._devices:
             number = (device / "dev").read_text().strip()
@@ -90,6 +85,11 @@ class Site(Cluster):
                     else:
                         (_V2.parent / "cgroup.subtree_control").write_text("+io")
                         (_V2 / "io.max").write_text(f"{number} {way[0]}{unit}={limit or 'max'}")
+        # Discards keep the images small, but the throttle counts them as writes of their whole size.
+        for home in map(self._home_of, SERVERS):
+            subprocess.run(["mount", "-o", f"remount,{'no' if disk.iops else ''}discard", home], check=True)
+            if not disk.iops:
+                subprocess.run(["fstrim", home], check=True)
 
     def rest(self) -> None:
         """Lift the limits, and wait until the hosts have finished what earlier work has left."""
