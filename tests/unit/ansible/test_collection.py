@@ -140,7 +140,8 @@ def test_init_writes_a_production_inventory(shell, tmp_path, options, answers):
     debug = (
         f"ansible db-1.example.org -i {tmp_path}/inventory --vault-password-file $PASSWORD -m debug -a 'msg={{{{ {asked} }}}}'"
     )
-    endpoint, key = {"keep_sessions": True, "standby": True, "suspend_after_s": -1}, encoded(KEYS["AWS_SECRET_ACCESS_KEY"])
+    endpoint = {"compute_units": "auto", "keep_sessions": True, "standby": True, "suspend_after_s": -1}
+    key = encoded(KEYS["AWS_SECRET_ACCESS_KEY"])
     assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [[], 3, endpoint, "192.0.2.10", "s3://copies/neon", key]
 
 
