@@ -81,9 +81,11 @@ def is_whole(dest: Path) -> bool:
 
 def unpack(archive: str, dest: Path) -> None:
     """Make ``dest`` from the archive, in place: a virtual environment works at one path only."""
+    os.umask(0o022)  # the services run as other users
     if dest.exists():
         shutil.rmtree(dest)
     dest.mkdir(parents=True)
+    dest.parent.chmod(0o755)
     # Python's tarfile takes twice as long. The mark comes below, after the bytecode.
     subprocess.run(["tar", "-xzf", archive, "-C", dest, "--anchored", "--exclude=.complete"], capture_output=True, check=True)
     missing_bytecode = next(dest.rglob("*.py"), None) and not next(dest.rglob("*.pyc"), None)

@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 # Part of every artifact's name: count it up when the way of building changes.
-RECIPE = "3"
+RECIPE = "4"
 PREFIX = "/opt/neon"
 # What compiling for a Postgres server takes, besides its headers: their package asks for a whole LLVM, for JIT only.
 COMPILER = ("gcc", "libc6-dev", "libkrb5-dev", "libpq-dev", "libssl-dev", "make")
@@ -103,11 +103,12 @@ def once(target: Path, build: Callable[[Path], None]) -> bool:
 
 
 def pack(tree: Path, target: Path) -> None:
-    """Write the tree as a gzipped tar owned by root, with ``.complete`` as its last member."""
+    """Write the tree as a gzipped tar that root owns and everybody can read, with ``.complete`` as its last member."""
 
     def owned_by_root(member: tarfile.TarInfo) -> tarfile.TarInfo:
         member.uid = member.gid = 0
         member.uname = member.gname = "root"
+        member.mode = 0o755 if member.mode & 0o100 else 0o644  # the control node's umask must not reach the servers
         return member
 
     with gzip.open(target, "wb", compresslevel=3) as stream, tarfile.open(fileobj=stream, mode="w") as archive:

@@ -1,5 +1,6 @@
 """Artifacts: the right requirements for a target, one artifact per platform, unpacked whole or not at all."""
 
+import os
 import re
 import subprocess
 import tarfile
@@ -135,6 +136,25 @@ def test_pack_and_unpack(load: Callable[[str], ModuleType], tmp_path: Path) -> N
     install.point(link, dest)
     assert install.points_at(link, dest)
     assert (link / "sub/file").read_text() == "content"
+
+
+@pytest.mark.parametrize("umask", [0o027, 0o077])
+def test_every_user_can_run_an_artifact_whatever_the_umask(load, tmp_path, umask):
+    def build(tree):
+        (tree / "bin").mkdir()
+        (tree / "bin/program").touch(0o777)
+        (tree / "module.py").touch()
+
+    dest, before = tmp_path / "neon/release", os.umask(umask)
+    try:
+        load("module_utils/neon_artifacts.py").once(tmp_path / "archive", build)
+        dest.parent.mkdir()  # as an earlier run has left it
+        load("library/neon_install.py").unpack(str(tmp_path / "archive"), dest)
+    finally:
+        os.umask(before)
+    modes = {path.name: path.stat().st_mode & 0o777 for path in (dest.parent, *dest.parent.rglob("*"))}
+    assert {name for name, mode in modes.items() if mode == 0o755} == {"neon", "release", "bin", "program", "__pycache__"}
+    assert set(modes.values()) == {0o755, 0o644}
 
 
 def test_a_build_that_fails_leaves_no_artifact(load: Callable[[str], ModuleType], tmp_path: Path) -> None:
