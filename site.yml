@@ -78,6 +78,24 @@
     - role: firewall
       when: firewall_enabled | bool and cluster_machine.leader
 
+# Only new hosts, so that a broken link in a running cluster does not stop a run that may repair it.
+- name: Check that the mesh carries packets
+  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Ping the other machines
+      neon_mesh_ping:
+        peers: "{{ __running | map(attribute='address') | list }}"
+        running: "{{ __running }}"
+      when:
+        - not ansible_check_mode and ansible_limit is not defined
+        - __mesh | length > 0 and not __cluster_seen.runs
+      vars:
+        __mesh: "{{ groups | neon_mesh(hostvars, inventory_hostname) }}"
+        __running: "{{ __mesh.peers | selectattr('public_key') | list }}"
+
 - name: Keep the storage services at a shutdown until the computes have stopped
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror
   become: true

@@ -317,6 +317,13 @@ def release(known: list[str], text: str) -> Iterator[Fault]:
         yield f"it runs {about.get('PRETTY_NAME', 'an unknown system')}", fix
 
 
+def processor(cpuinfo: str) -> Iterator[Fault]:
+    """Yield a fault for an x86 CPU below x86-64-v2, on which NumPy cannot be imported."""
+    flags = re.search(r"^flags\s*:(.*)", cpuinfo, re.MULTILINE)
+    if flags and (lacking := sorted({"popcnt", "sse4_2", "ssse3"} - set(flags[1].split()))):
+        yield f"its CPU lacks {', '.join(lacking)}", "give the virtual machine the CPU type host, or at least x86-64-v2"
+
+
 def debian_upgrade(codename: str, cached: str, pg_versions: list[str], root: Path = Path("/")) -> Iterator[Fault]:
     """Yield a fault for each step that an in-place upgrade of Debian has left out."""
     runbook = "(docs/operate/upgrade-debian.md)"
@@ -590,6 +597,7 @@ def main() -> None:
         *misplaced,
         *too_old(),
         *release(p["releases"], os_release),
+        *processor(Path("/proc/cpuinfo").read_text()),
         *taken({int(port): variable for port, variable in p["ports"].items()}),
         *(mesh_port_taken(p["mesh_port"]) if p["mesh_address"] else ()),
         *disks(p["directories"], p["min_free_mib"]),

@@ -72,6 +72,12 @@ def run() -> None:
         del cluster.variables["firewall_client_networks"]
         cluster.play("site.yml", fails_with="firewall_client_network is unknown: did you mean firewall_client_networks?")
         cluster.variables["firewall_client_networks"] = cluster.variables.pop("firewall_client_network")
+        blocking = ["ipproto", "udp", "dport", "51820", "blackhole"]  # as a provider's firewall, which no host can list
+        cluster.lab("exec", "two", "--", "ip", "rule", "add", *blocking)
+        cluster.play("site.yml", fails_with=f"from {cluster.address('one')} to UDP port 51820 of {cluster.address('two')}")
+        if cluster.lab("exec", "one", "--", "find", "/etc/systemd/system", "-name", "safekeeper*"):
+            raise Failed("site.yml has installed a service although the mesh is blocked")
+        cluster.lab("exec", "two", "--", "ip", "rule", "delete", *blocking)
         cluster.play("site.yml")
         if cluster.address("two") not in cluster.lab("exec", "one", "--", "nft", "list", "table", "inet", "neon"):
             raise Failed("the firewall does not have the address of a peer that the inventory names")

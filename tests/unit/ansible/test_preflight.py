@@ -177,6 +177,13 @@ def test_only_tables_of_others_that_drop_refuse(preflight: ModuleType) -> None:
     assert preflight.refusing(text) == ["of nftables' table ip filter"]
 
 
+def test_a_generic_virtual_cpu_is_refused(preflight: ModuleType) -> None:
+    ((fault, fix),) = preflight.processor("processor\t: 0\nflags\t\t: fpu sse sse2 pni cx16 popcnt\n")
+    assert "sse4_2, ssse3" in fault and "popcnt" not in fault and "host" in fix
+    assert not list(preflight.processor(Path("/proc/cpuinfo").read_text()))
+    assert not list(preflight.processor("processor\t: 0\nFeatures\t: fp asimd crc32\n")), "arm64"
+
+
 def test_an_unmounted_disk_is_no_empty_one(preflight: ModuleType, disks: ModuleType, tmp_path: Path, monkeypatch: Any) -> None:
     mounted = {"/", "/srv/disk"}
     monkeypatch.setattr(os.path, "ismount", lambda path: str(path) in mounted)
