@@ -29,6 +29,7 @@ _FRESH_S = _PERIOD_S + _TIMEOUT_S
 _SETTLE_S = 2.0  # after a fault, the peers' answers can return that much later than those of the control planes
 _NOTICE_S = 1.5  # in which the peers learn of a new candidate, or of a new holder
 _GRACE_S = 2.0  # proxies do not notice an outage of all control planes, or its end, at the same moment
+_LAPSE_S = 2.0  # for the holder's host to add the address again, which systemd-networkd removes at each restart
 _TURN_S = 2.0  # for each earlier candidate, whose host may fail to add the address
 
 
@@ -54,16 +55,16 @@ class Election:
         self._name, self._control_plane, self._is_here = name, control_plane, is_here
         self._peers = {url: _Peer() for url in peers}
         self._fit_s = self._waited_s = self._outranked_s = 0.0
-        self._until = 0.0
+        self._until, self._here_at = 0.0, -math.inf
         self.is_leaving = False  #: the host keeps the address while its sessions end, but does not take it anew
 
     def report(self) -> Report:
-        return Report(self._name, self._is_here(), self._is_candidate(), min(self.holders(), default=""))
+        return Report(self._name, self._holds(), self._is_candidate(), min(self.holders(), default=""))
 
     def holders(self) -> list[str]:
         """Return the hosts that hold the address, among this host and the peers that have recently reported to it."""
         heard = [peer.report for peer in self._peers.values() if peer.silent_s < _SILENCE_S]
-        return [report.name for report in heard if report and report.holds] + [self._name] * self._is_here()
+        return [report.name for report in heard if report and report.holds] + [self._name] * self._holds()
 
     def is_vacant(self) -> bool:
         is_unknown = any(peer.report is None and peer.silent_s < _SILENCE_S for peer in self._peers.values())
@@ -82,17 +83,25 @@ class Election:
             for url, peer in self._peers.items():
                 tasks.create_task(self._follow(session, url, peer))
             while True:
-                self._count_tick()
-                self._until = self._lease_of_holder() if self._is_here() else self._lease_of_candidate()
-                grant(self._until)
+                grant(self._tick())
                 await asyncio.sleep(_TICK_S)
+
+    def _tick(self) -> float:
+        if self._is_here():
+            self._here_at = time.monotonic()
+        self._count_tick()
+        self._until = self._lease_of_holder() if self._holds() else self._lease_of_candidate()
+        return self._until
+
+    def _holds(self) -> bool:
+        return self._is_here() or time.monotonic() < min(self._until, self._here_at + _LAPSE_S)
 
     def _count_tick(self) -> None:
         for peer in self._peers.values():
             peer.silent_s += _TICK_S
         self._fit_s = self._fit_s + _TICK_S if self.is_in_touch() and not self._control_plane.why_not_ready() else 0
         self._waited_s = self._waited_s + _TICK_S if self._may_take() else 0
-        is_outranked = self._is_here() and any("" < report.holder < self._name for report in self._fresh_reports())
+        is_outranked = self._holds() and any("" < report.holder < self._name for report in self._fresh_reports())
         self._outranked_s = self._outranked_s + _TICK_S if is_outranked else 0
 
     def _is_candidate(self) -> bool:

@@ -3,7 +3,8 @@
     floating_address.py ADDRESS INTERFACE DIRECTORY PROXY    the proxy's run directory, and its HOST:PORT for /peer_connections
 
 Invariants: the address has a lifetime, so the kernel removes it if this service hangs. The service never adds an address
-for which another machine answers. It has the privileges that the proxy lacks, so it uses only the standard library.
+for which another machine answers, except a former holder that has stopped announcing it: a switch with ARP suppression goes on
+answering in its name. The service has the privileges that the proxy lacks, so it uses only the standard library.
 """
 
 import math
@@ -23,7 +24,8 @@ _TICK_S, _ANNOUNCE_S = 0.1, 1.0
 _PROBE_S = 0.2  # for an answer within one subnet
 _WAKING_S = 60.0  # after a move
 _PROXY_TIMEOUT_S = 0.5
-_ARP, _ACK = 0x0806, 0x10
+_SILENCE_S = 2.5 * _ANNOUNCE_S
+_ARP, _REQUEST, _ACK = 0x0806, 1, 0x10
 _ARP_PACKET = struct.Struct("!HHBBH6s4s6s4s")
 _CLOSED_STATES = ("06", "07", "0A")  # TIME_WAIT, CLOSE and LISTEN in /proc/net/tcp
 
@@ -40,9 +42,11 @@ class Arp:
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._socket.bind((interface, _ARP))
         self.rival_at = -math.inf  #: when a machine with a lower MAC address last probed for the address
+        self._holder, self._holder_heard_at = b"", -math.inf  # the other machine that has announced the address last
 
     def announce(self) -> None:
         """A gratuitous ARP, which corrects every neighbour cache that has the address."""
+        self._holder = b""
         self._ask(self._address)
 
     def probe(self) -> None:
@@ -50,16 +54,19 @@ class Arp:
         self._ask(bytes(4))
 
     def _ask(self, sender: bytes) -> None:
-        packet = _ARP_PACKET.pack(1, 0x0800, 6, 4, 1, self._socket.getsockname()[4], sender, bytes(6), self._address)
+        packet = _ARP_PACKET.pack(1, 0x0800, 6, 4, _REQUEST, self._socket.getsockname()[4], sender, bytes(6), self._address)
         self._socket.sendto(packet, (self._interface, _ARP, 0, 0, b"\xff" * 6))
 
     def listen(self, seconds: float) -> str:
         """Return the MAC address of another machine that has claimed the address meanwhile, if any."""
         deadline, own, claimant = time.monotonic() + seconds, self._socket.getsockname()[4], ""
         while (left_s := deadline - time.monotonic()) > 0 and select.select([self._socket], [], [], left_s)[0]:
-            mac, sender, _, wanted = _ARP_PACKET.unpack(self._socket.recv(_ARP_PACKET.size).ljust(_ARP_PACKET.size))[5:]
-            if sender == self._address and mac != own:
-                claimant = mac.hex(":")
+            kind, mac, sender, _, wanted = _ARP_PACKET.unpack(self._socket.recv(_ARP_PACKET.size).ljust(_ARP_PACKET.size))[4:]
+            if sender == self._address and mac not in own_macs():  # Linux answers on each interface in the segment
+                if kind == _REQUEST and wanted == self._address:
+                    self._holder, self._holder_heard_at = mac, time.monotonic()
+                if mac != self._holder or time.monotonic() < self._holder_heard_at + _SILENCE_S:
+                    claimant = mac.hex(":")
             elif (sender, wanted) == (bytes(4), self._address) and mac < own:
                 self.rival_at = time.monotonic()
         return claimant
@@ -132,6 +139,16 @@ class Keeper:
             with suppress(FileNotFoundError):  # no proxy runs that could read it
                 (staged := self._directory / f"{ANNOUNCED}.new").write_text(str(time.monotonic()))
                 staged.replace(self._directory / ANNOUNCED)
+
+
+def own_macs() -> set[bytes]:
+    found = set()
+    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as link:
+        for _, name in socket.if_nameindex():
+            with suppress(OSError):  # the interface has just been deleted
+                link.bind((name, 0))
+                found.add(link.getsockname()[4])
+    return found
 
 
 def is_here(address: str) -> bool:

@@ -28,3 +28,16 @@ def test_a_healthy_proxy_takes_the_address_although_all_other_proxies_are_silent
 )
 def test_each_doubt_about_its_own_links_keeps_a_proxy_from_the_address(fault):
     assert not takes_the_address(HEALTHY | fault)
+
+
+def test_a_holder_keeps_its_lease_for_a_moment_when_something_else_removes_the_address(monkeypatch):
+    """systemd-networkd does that at each restart, and the keeper adds the address again."""
+    is_here, now = True, time.monotonic()
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    control_plane = SimpleNamespace(**HEALTHY | {"reached_most_at": lambda: now})
+    election = Election("two", ["http://one", "http://three"], control_plane, is_here=lambda: is_here)
+    assert election._tick() > now
+    is_here, now = False, now + 1
+    assert election._tick() > now and election.report().holds
+    now += 1.5
+    assert election._tick() == 0 and not election.report().holds
