@@ -14,6 +14,8 @@ import http.client
 import json
 import os
 import re
+import secrets
+import socket
 import ssl
 import subprocess
 import sys
@@ -96,6 +98,18 @@ def _explain(output: str, settings: Settings) -> str:
     )
 
 
+def cname_setting(zone: str) -> dict[str, str]:
+    """Keep lego from following a wildcard CNAME, which matches the challenge's name too and leads into another zone."""
+    try:
+        targets = {
+            socket.getaddrinfo(f"{label}.{zone}.", None, flags=socket.AI_CANONNAME)[0][3]
+            for label in ("_acme-challenge", secrets.token_hex(8))
+        }
+    except socket.gaierror:  # a name without an address does not lead to the proxies
+        return {}
+    return {"LEGO_DISABLE_CNAME_SUPPORT": "true"} if len(targets) == 1 else {}
+
+
 def order(settings: Settings) -> Certificate:
     """Each order has a new ACME account. So there is no state to lose, and the CA always tests the DNS credentials."""
     with tempfile.TemporaryDirectory() as scratch:
@@ -106,7 +120,7 @@ def order(settings: Settings) -> Certificate:
         try:
             done = subprocess.run(
                 [*argv, "--accept-tos", f"--dns={settings.provider}", *settings.arguments, "run"],
-                env={"PATH": os.environ["PATH"], "HOME": scratch} | settings.environment,
+                env={"PATH": os.environ["PATH"], "HOME": scratch} | cname_setting(settings.zone) | settings.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,

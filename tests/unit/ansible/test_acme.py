@@ -1,6 +1,7 @@
 """The choices of the ACME program and of the control node, and the firewall that lets hosts copy the certificate."""
 
 import base64
+import socket
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import ModuleType
@@ -122,3 +123,23 @@ def test_a_cluster_with_acme_needs_no_private_ca(load: Any) -> None:
     authorities = load("filter_plugins/neon_certificates.py").private_authorities
     assert authorities(GROUPS, {host: {"neon_zone": "db.test"} for host in "abc"}, "secrets")
     assert not authorities(GROUPS, dict.fromkeys("abc", ACME | {"neon_zone": "db.test"}), "secrets")
+
+
+@pytest.mark.parametrize(
+    ("wildcard", "own", "follows"),
+    [
+        ("lb.example.net", "lb.example.net", False),
+        ("lb.example.net", None, True),
+        ("lb.example.net", "x.example.com", True),
+        (None, None, True),
+    ],
+    ids=["only a wildcard", "its own, to a TXT record", "its own, to an address", "none"],
+)
+def test_lego_follows_only_a_cname_of_the_challenge_itself(acme, monkeypatch, wildcard, own, follows):
+    def resolve(name, *_, **__):
+        if (found := own if name == "_acme-challenge.db.test." else wildcard) is None:
+            raise socket.gaierror(socket.EAI_NONAME, "unknown")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, found, ("192.0.2.1", 0))]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    assert acme.cname_setting("db.test") == ({} if follows else {"LEGO_DISABLE_CNAME_SUPPORT": "true"})
