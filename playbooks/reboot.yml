@@ -63,17 +63,21 @@
       ansible.builtin.wait_for_connection:
         timeout: 900
 
-    - name: Check whether Debian requires a reboot
-      ansible.builtin.stat:
-        path: /run/reboot-required
+    # A new kernel creates /run/reboot-required only if unattended-upgrades is installed, and it may have the old one's name.
+    - name: Check whether Debian requires a reboot, or a kernel was installed since the boot
+      ansible.builtin.shell: |
+        booted=$(sed -n 's/^btime //p' /proc/stat)
+        find /run /boot -maxdepth 1 -name reboot-required -o -name 'vmlinuz-*' -newerct "@$booted"
       register: __reboot_required
+      changed_when: false
+      check_mode: false
 
     - name: Reboot the host and wait for its services
       when:
         # A host without instances only runs the monitoring.
         - cluster_machine.leader
           or (cluster_machine.instances | length == 0 and monitoring_enabled | default(cluster_defaults.monitoring_enabled) | bool)
-        - __reboot_required.stat.exists or not reboot_when_required | default(false) | bool
+        - __reboot_required.stdout != '' or not reboot_when_required | default(false) | bool
       block:
         # Running services survive the removal of their Python, so only the reboot would show it.
         - name: Find the releases in use whose Python is gone
