@@ -56,6 +56,12 @@ def guarantees(reserved_units: float) -> dict[str, str]:
     }
 
 
+def forbid_swap(group: Path) -> None:
+    """Keep the group's page cache from pushing its shared buffers into swap, where the memory guard would not count them."""
+    if (limit := group / "memory.swap.max").exists():  # it needs the memory controller, and a kernel that accounts for swap
+        limit.write_text("0")
+
+
 def delegated_group(membership: str, mount: Path = Path("/sys/fs/cgroup")) -> Path:
     """Return the unit's control group, by /proc/self/cgroup. Raises ConfigError when it is not ours to divide."""
     path = next((line[3:] for line in membership.splitlines() if line.startswith("0::/")), None)
@@ -127,6 +133,7 @@ class CgroupLauncher:
         """Start compute_ctl in the endpoint's group; it logs to the journal."""
         group = self._top / Path(start.directory).name
         group.mkdir(exist_ok=True)
+        forbid_swap(group)
         return await self._template.start(replace(start, cgroup=str(group)))
 
     def limit(self, endpoint_id: str, compute_units: float, reserved_units: float = 0) -> None:

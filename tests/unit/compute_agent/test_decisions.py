@@ -9,7 +9,7 @@ import pytest
 
 from neon_services.compute.postgres_conf import make_postgres_settings
 from neon_services.compute.spec import parse_config
-from neon_services.compute_agent.cgroups import delegated_group, limits
+from neon_services.compute_agent.cgroups import delegated_group, forbid_swap, limits
 from neon_services.compute_agent.sizing import Machine
 from neon_services.compute_agent.wanted import (
     EndpointFile,
@@ -97,6 +97,14 @@ def test_ports_are_kept_and_not_shared() -> None:
 
 def test_limits_of_a_control_group() -> None:
     assert limits(0.25) == {"cpu.max": "25000 100000", "memory.max": str(1 << 30)}
+
+
+def test_swap_is_forbidden_where_the_kernel_accounts_for_it(tmp_path: Path) -> None:
+    forbid_swap(tmp_path)
+    assert not list(tmp_path.iterdir())
+    (limit := tmp_path / "memory.swap.max").write_text("max")
+    forbid_swap(tmp_path)
+    assert limit.read_text() == "0"
 
 
 def test_only_a_delegated_control_group_is_divided(tmp_path: Path) -> None:
