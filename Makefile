@@ -172,10 +172,10 @@ differential: venv ext ## The same SQL on an endpoint and on stock Postgres (SEE
 stories: lab-check packages venv ext ## Long stories of operators on hosts of the lab, under load (STORIES="recover upgrade", see docs/internals/testing.md)
 	@python -m tests.stories $(STORIES)
 
-bench: debian-venv ext ## Measure the other benchmarks of docs/performance.md (40 minutes; needs a quiet machine)
+bench: debian-venv ext ## Measure what docs/benchmarks.md reports (40 minutes; needs a quiet machine)
 	$(DEBIAN_VENV)/bin/python -m tests.benchmarks
 
-versus: lab-check packages venv ext ## Compare us with a Patroni cluster (8 hours, or 40 minutes with the VERSUS of docs/performance.md; needs Go and a quiet machine)
+versus: lab-check packages venv ext ## Compare us with a Patroni cluster (8 hours, or one with the VERSUS of docs/performance.md; needs Go and a quiet machine)
 	python -m tests.benchmarks.versus $(VERSUS)
 
 ceilings: debian-venv ext ## Project what each service could do with many cores of this machine's speed (2 minutes; needs a quiet machine)

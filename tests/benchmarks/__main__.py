@@ -1,4 +1,4 @@
-"""``make bench``: the other benchmarks of docs/performance.md. It needs root and a quiet machine.
+"""``make bench``: the run that docs/benchmarks.md reports. It needs root and a quiet machine.
 
 Arguments choose benchmarks by name. Each ``bench_*.py`` also runs alone, with other sizes, and describes its method.
 """
