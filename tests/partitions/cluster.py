@@ -26,7 +26,7 @@ from neon_services.ground.net import parse_endpoint
 from neon_services.ground.remote_storage import open_remote_storage, parse_remote_storage_option
 from neon_services.local import services
 from neon_services.local.control_plane import ControlPlane
-from neon_services.local.processes import REPOSITORY, Process, give_to_services, installed_majors, make_directory
+from neon_services.local.processes import REPOSITORY, Process, execute, give_to_services, installed_majors, make_directory
 from neon_services.local.tokens import Tokens
 from tests.harness.s3_store import ENVIRONMENT, Store
 from tests.support.failover_support import Machine
@@ -198,7 +198,7 @@ class Cluster:
             agent = {"url": f"http://{host.ip}:{_AGENT}", "pg_versions": installed_majors()}
             control.operate("POST", f"/compute_host/{host.name}", agent)
         with patch.object(services, "bucket_option", self.bucket_option):
-            control.key = control._add_key("")
+            control.key = control._add_key("", execute)
 
     def state(self):
         async def read():
