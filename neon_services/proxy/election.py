@@ -94,7 +94,8 @@ class Election:
         return self._until
 
     def _holds(self) -> bool:
-        return self._is_here() or time.monotonic() < min(self._until, self._here_at + _LAPSE_S)
+        is_lapse = not self.is_leaving and time.monotonic() < min(self._until, self._here_at + _LAPSE_S)
+        return self._is_here() or is_lapse
 
     def _count_tick(self) -> None:
         for peer in self._peers.values():

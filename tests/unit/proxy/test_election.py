@@ -39,5 +39,8 @@ def test_a_holder_keeps_its_lease_for_a_moment_when_something_else_removes_the_a
     assert election._tick() > now
     is_here, now = False, now + 1
     assert election._tick() > now and election.report().holds
+    election.is_leaving = True
+    assert not election.report().holds, "a proxy that stops has given the address up on purpose"
+    election.is_leaving = False
     now += 1.5
     assert election._tick() == 0 and not election.report().holds
