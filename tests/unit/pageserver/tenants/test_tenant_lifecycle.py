@@ -1,6 +1,7 @@
 """Tenants and timelines: attach, create, restart, detach, delete."""
 
 import asyncio
+import contextlib
 import errno
 import gc
 import json
@@ -303,7 +304,10 @@ async def test_detach_removes_local_files_only(tmp_path: Path):
 
 async def test_what_is_removed_takes_no_disk_space(tmp_path: Path):
     def open_files() -> int:
-        paths = [path.readlink() for path in Path("/proc/self/fd").iterdir() if path.is_symlink()]
+        paths = []
+        for descriptor in Path("/proc/self/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):  # another thread has closed it since the listing
+                paths.append(descriptor.readlink())
         return sum(path.is_relative_to(tmp_path / "tenants") for path in paths)
 
     engine, shard, main, other = Engine(tmp_path), new_shard(), TimelineId.generate(), TimelineId.generate()
