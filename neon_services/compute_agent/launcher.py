@@ -2,7 +2,6 @@
 
 import os
 import shutil
-from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
 
@@ -60,9 +59,8 @@ class Launcher(Protocol):
 class ProcessLauncher:
     """Processes of the agent's own user, without limits. The kernel asks them to stop when the agent dies."""
 
-    def __init__(self, *, aborts_orphans: bool) -> None:
+    def __init__(self) -> None:
         """Fork the template, so call this before the event loop starts."""
-        self._orphan_signal = "QUIT" if aborts_orphans else "TERM"
         self._template = Template()
         self._template.prepare(forks=True)
 
@@ -72,7 +70,7 @@ class ProcessLauncher:
 
     async def launch(self, start: Start) -> int:
         """Start compute_ctl."""
-        return await self._template.start(replace(start, orphan_signal=self._orphan_signal))
+        return await self._template.start(start)
 
     def limit(self, endpoint_id: str, compute_units: float, reserved_units: float = 0) -> None:
         """Set no limits, because this launcher is for personal machines."""

@@ -91,11 +91,6 @@ def make_parser() -> argparse.ArgumentParser:
         help="how computes are started; systemd gives each endpoint its own user and resource limits",
     )
     parser.add_argument(
-        "--abort-orphans",
-        action="store_true",
-        help="with --launcher process: when the agent dies, stop its computes at once instead of with a checkpoint",
-    )
-    parser.add_argument(
         "--log-format", choices=["plain", "json"], default="plain", help="format of log lines (default: %(default)s)"
     )
     parser.add_argument("--version", action="version", version=f"compute_agent {__version__}")
@@ -173,7 +168,7 @@ def main(argv: list[str] | None = None) -> int:
     """Run the agent. The exit code is 0 after a stop signal, 2 for wrong options, and 1 for anything else."""
     arguments = make_parser().parse_args(argv)
     configure_logging(arguments.log_format)
-    launcher = ProcessLauncher(aborts_orphans=arguments.abort_orphans) if arguments.launcher == "process" else None
+    launcher = ProcessLauncher() if arguments.launcher == "process" else None
     return run_service(lambda: _serve(arguments, launcher))
 
 

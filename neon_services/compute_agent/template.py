@@ -48,7 +48,6 @@ class Start:
     #: Without one, the kernel asks it to stop when the agent dies.
     cgroup: str | None = None
     names_user: bool = False  #: see sandbox.enter
-    orphan_signal: str = "TERM"  #: what the kernel sends to a compute without a control group when the agent dies
 
 
 class Template:
@@ -168,7 +167,7 @@ def _run(start: Start, parent: int, log: int, main: Callable[[], int]) -> None:
         os.dup2(descriptor, standard)
     close_descriptors()
     if start.cgroup is None:
-        die_with_parent(parent, start.orphan_signal)()
+        die_with_parent(parent, "TERM")()
     else:
         sandbox.enter(Path(start.directory), Path(start.cgroup), names_user=start.names_user)
     name_process("compute_ctl")

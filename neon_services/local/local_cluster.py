@@ -70,8 +70,7 @@ class LocalCluster(Cluster):
         )
         mine = (ports[name] for name in ("control plane", "compute agent", "proxy", "proxy http"))
         self.control = ControlPlane(data, tokens, *mine, https_port=ports["proxy https"])
-        # The safekeepers die with neon-local, as the agent does, so a last checkpoint would wait for them in vain.
-        self.control.agent.argv += [f"--cache-limit-mb={cache_limit_mb}", "--abort-orphans"]
+        self.control.agent.argv += [f"--cache-limit-mb={cache_limit_mb}"]
         self.control.proxy.argv += [f"--control-plane={self.control.url}", f"--local-web={services.HOST}:{ports['console']}"]
         self.control_plane_port = self.control.port
         self._wanted, self._host = wanted, services.HOST

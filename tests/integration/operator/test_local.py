@@ -172,14 +172,6 @@ def test_a_service_that_dies_is_named_and_the_rest_stopped(local: Local) -> None
     assert f"error: safekeeper2 was killed by SIGKILL. Its log {local.data}/safekeeper2.log ends with:" in local.text
 
 
-def test_no_process_waits_for_the_storage_after_the_command_is_killed(local):
-    local.start()
-    local.signal(signal.SIGKILL)
-    wait_until(lambda: not find_marked(local.data), "all processes to end", 60)
-    (log,) = local.data.glob("compute_agent/*.log")
-    assert "SIGQUIT: immediate shutdown" in log.read_text()
-
-
 def test_ctrl_c_during_the_imports_prints_no_traceback(local):
     modules = local.data.with_name("modules")
     modules.mkdir()
