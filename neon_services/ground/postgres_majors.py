@@ -108,6 +108,8 @@ MAJORS = {
         compute_is_verified=True,
     ),
 }
+#: The newest major that has passed its tests on a final release. New clusters are offered this one.
+NEWEST_RELEASED = 18
 REDO_MAJORS = tuple(number for number, major in MAJORS.items() if major.redo_is_verified)
 COMPUTE_MAJORS = tuple(number for number, major in MAJORS.items() if major.compute_is_verified)
 
