@@ -12,7 +12,7 @@ import ansible.module_utils
 # Ansible itself looks there for modules only.
 ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "module_utils"))
 
-from ansible.module_utils import neon_age, neon_formats  # noqa: E402
+from ansible.module_utils import neon_age, neon_formats, neon_majors  # noqa: E402
 from ansible.module_utils import neon_vault as vault  # noqa: E402
 
 _OURS = {"group_vars", "group_vars/all", "group_vars/all/vault.yml"}  # what a run that was cut off leaves, with .neon-secrets
@@ -39,6 +39,8 @@ def _faults(answers: Mapping[str, Any]) -> Iterator[str]:
         yield "client_networks is missing: name the networks from which clients connect, or 0.0.0.0/0 for every address"
     elif wrong := [one for one in answers["client_networks"] if not neon_formats.is_network(one)]:
         yield f"client_networks has {wrong[0]!r}: use addresses or networks such as 198.51.100.0/24"
+    if answers["major"] not in (*neon_majors.SUPPORTED, "debian"):
+        yield f"postgres_major is {answers['major']!r}: use {', '.join(neon_majors.SUPPORTED)}, or debian for Debian's own"
     if answers["production"] not in (*_YES, "n", "no", "false"):
         yield f"production is {answers['production']!r}: answer yes or no, or add -e production=true or -e production=false"
     if (backups := answers["backups"]) or answers["production"] in _YES:
@@ -91,5 +93,6 @@ class FilterModule:
         return {
             "neon_init_faults": lambda answers: list(_faults(answers)),
             "neon_new_vault": new_vault,
+            "neon_proposed_major": lambda _: neon_majors.NEWEST_RELEASED,
             "neon_password_was_typed": lambda _: vault.password_was_typed(),
         }

@@ -47,9 +47,9 @@ def _setting_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
             yield f"postgres_versions is {majors!r}: use a list of majors from {SUPPORTED[0]} to {SUPPORTED[-1]}"
         if len({tuple(listed(hostvars[name].get("postgres_versions"))) for name in instances}) > 1:
             yield f"postgres_versions differs between {', '.join(instances)}, which share a machine: give them the same list"
-        has_key = "BEGIN PGP PUBLIC KEY BLOCK" in str(variables.get("postgres_repository_key"))
-        if variables.get("postgres_repository_url") and not has_key:
-            yield "postgres_repository_url needs postgres_repository_key: set it to the text of the repository's key (.asc)"
+        key = variables.get("postgres_repository_key")
+        if variables.get("postgres_repository_url") and key and "BEGIN PGP PUBLIC KEY BLOCK" not in str(key):
+            yield "postgres_repository_key is not a key: use the text of the repository's .asc file, or leave it out for PGDG"
 
 
 def extension_packages(names: list[str], majors: list[str]) -> list[str]:

@@ -5,6 +5,8 @@ from pathlib import Path
 from typing import Any
 
 SUPPORTED = ("15", "16", "17", "18")
+#: The newest major whose final release has passed the tests. init.yml proposes it.
+NEWEST_RELEASED = 18
 OF_RELEASE = {"bookworm": 15, "trixie": 17, "noble": 16}
 
 

@@ -5,7 +5,8 @@
 #
 # It prompts for every value that -e does not set. The S3 keys may come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 # The clients' networks and the question about production have no defaults. If -e has set the servers, the user, the zone and the
-# bucket, it asks nothing more. For production it offers a certificate by ACME. The DNS provider's credentials come from the environment.
+# bucket, it asks nothing more. It proposes the newest major of Postgres from PGDG's repository, and postgres_major=debian declines.
+# For production it offers a certificate by ACME. The DNS provider's credentials come from the environment.
 #
 # More: docs/start/three-servers.md
 
@@ -47,6 +48,8 @@
     __init_floating_address: "{{ floating_address | default(__init_asked_address.answer) | default('') }}"
     __init_backups: "{{ backups | default(__init_asked_backups.answer) | default('') }}"
     __init_client_networks: "{{ client_networks | default(__init_asked_clients.answer) | default('') | neon_list }}"
+    __init_proposed_major: "{{ none | neon_proposed_major }}"
+    __init_major: "{{ postgres_major | default(__init_asked_major.answer) | default(__init_proposed_major, true) | string | lower }}"
     __init_acme_provider: "{{ acme_provider | default(__init_asked_provider.answer) | default('') }}"
     __init_acme_email: "{{ acme_email | default(__init_asked_email.answer) | default('') }}"
     __init_acme_names: "{{ acme_variables | default(__init_asked_variables.answer) | default('') | neon_list }}"
@@ -58,6 +61,13 @@
         prompt: "The networks from which clients connect, separated by commas (0.0.0.0/0 admits every address)"
       register: __init_asked_clients
       when: client_networks is not defined and not __init_scripted
+
+    - name: Ask for the major of Postgres
+      neon_question:
+        prompt: >-
+          The Postgres major, from the Postgres project's apt repository (PGDG), or debian for Debian's own [{{ __init_proposed_major }}]
+      register: __init_asked_major
+      when: postgres_major is not defined and not __init_scripted
 
     - name: Ask whether the cluster is for production
       neon_question:
@@ -104,7 +114,7 @@
       vars:
         __init_faults: >-
           {{ {'servers': __init_servers, 'dest': __init_dest, 'production': __init_production_answer, 'backups': __init_backups,
-              'client_networks': __init_client_networks,
+              'client_networks': __init_client_networks, 'major': __init_major,
               'ignores_backups': backups is defined and not __init_production | bool,
               'words': {'ssh_user': ssh_user, 'zone': zone, 's3_region': s3_region, 's3_bucket': s3_bucket},
               'variables': {'neon_zone': zone, 'remote_storage_endpoint': s3_endpoint, 'remote_storage_bucket': s3_bucket,
@@ -151,6 +161,7 @@
       ansible.builtin.debug:
         msg: >-
           The zone is {{ zone }}, and the bucket {{ s3_bucket }} at {{ s3_endpoint or 'AWS' }}.
+          The servers get {{ "Debian's own Postgres" if __init_major == 'debian' else 'Postgres ' ~ __init_major ~ ' from apt.postgresql.org' }}.
           {{ 'Production: a standby, kept sessions, no suspension, monitoring, and encrypted backups to ' ~ __init_backups if __init_production
              else 'Not for production: no standby, monitoring or backups' }}.
           Commit {{ __init_dest }}, and keep the vault password elsewhere: disaster recovery needs both. Then deploy:

@@ -10,6 +10,8 @@ all: # also for hosts that you add later, such as a mirror
     mesh_network: 10.213.0.0/16 # any private network that the servers do not use
     firewall_client_networks: ["198.51.100.0/24"] # only these reach ports 5432 and 443
     neon_zone: "db.example.org" # point the DNS name *.ZONE at all three servers
+    postgres_versions: [18] # new projects get the newest of these majors
+    postgres_repository_url: https://apt.postgresql.org/pub/repos/apt # PGDG, whose key comes with Debian's postgresql-common
     remote_storage_endpoint: "" # empty for AWS
     remote_storage_region: "eu-central-1"
     remote_storage_bucket: "my-neon-bucket"

@@ -85,10 +85,10 @@ class Operator:
 
 
 @contextmanager
-def initialized(name, more_answers):
+def initialized(name, more_answers, also=""):
     """Bare servers, and the first operator's inventory for them."""
     with Cluster(name, {"object_store": {"store": {}}}) as cluster, tempfile.TemporaryDirectory() as sockets:
-        cluster.make_hosts("store", *SERVERS, also=MORE_PACKAGES)
+        cluster.make_hosts("store", *SERVERS, also=f"{MORE_PACKAGES},{also}")
         cluster.variables |= {"mesh_network": "", "object_store_listen_address": "0.0.0.0"}
         cluster.play_once("molecule/object_store/converge.yml")  # stands for a provider's S3
         first, second = (Operator(cluster, operator, sockets) for operator in ("first", "second"))
@@ -103,14 +103,15 @@ def deployed(name, more_answers):
         yield cluster, first, second
 
 
+def production_answers(cluster):
+    create_backup_bucket(cluster)
+    backups = {"backups go": "s3://copies/neon", "DNS provider": ""}
+    return {"for production": "yes", "IPv4 address": cluster.floating_address(), **backups}
+
+
 @contextmanager
 def in_production():
-    def answers(cluster):
-        create_backup_bucket(cluster)
-        backups = {"backups go": "s3://copies/neon", "DNS provider": ""}
-        return {"for production": "yes", "IPv4 address": cluster.floating_address(), **backups}
-
-    with deployed("three-servers", answers) as (cluster, first, _):
+    with deployed("three-servers", production_answers) as (cluster, first, _):
         expect_production(cluster)
         yield cluster, first
 
@@ -196,6 +197,7 @@ def write_inventory(cluster, operator, more_answers):
         "access key": cluster.variables["remote_storage_access_key"],
         "secret key": cluster.variables["remote_storage_secret_key"],
         "clients connect": f"{cluster.address('store').rpartition('.')[0]}.0/24",
+        "Postgres major": "debian",  # the story `newest-major` accepts the proposal
     }
     if "WARNING" in (
         said := operator.converse(documented("ansible-playbook neon_services.cluster.init"), answers | more_answers)

@@ -9,6 +9,6 @@ postgres_extra_packages: []
 # Installed as postgresql-MAJOR-NAME for each major.
 postgres_extensions: []
 postgres_locales: []
-# PGDG's apt repository or a mirror of it, and the text of its signing key.
+# PGDG's apt repository or a mirror of it, and the text of its signing key if that is not PGDG's.
 postgres_repository_url: ""
 postgres_repository_key: ""

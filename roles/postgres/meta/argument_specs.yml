@@ -17,7 +17,7 @@ argument_specs:
         type: str
         default: ""
       postgres_repository_key:
-        description: Signing key of that repository, as ASCII-armored text.
+        description: Signing key of that repository, as ASCII-armored text. Empty uses PGDG's key from the host's package postgresql-common.
         type: str
         default: ""
       postgres_extensions:

@@ -5,6 +5,15 @@
         content: "{{ lookup('ansible.builtin.file', 'postgresql-common/createcluster.d/neon.conf', rstrip=false) }}"
       - path: "{{ __postgres_packages }}"
 
+- name: Install PGDG's signing key, and the certificates for HTTPS
+  ansible.builtin.apt:
+    name: [postgresql-common, ca-certificates]
+    install_recommends: false
+    update_cache: true
+    cache_valid_time: 3600
+    lock_timeout: 300
+  when: postgres_repository_url is truthy and postgres_repository_key is falsy
+
 - name: Add the Postgres apt repository
   neon_files:
     files: [{path: "{{ __postgres_sources }}", content: "{{ lookup('ansible.builtin.template', 'neon-postgres.sources.j2') }}"}]

@@ -85,11 +85,11 @@ def test_init_writes_the_shipped_example_once(shell, tmp_path):
 @pytest.mark.long
 def test_init_names_every_bad_answer_and_writes_nothing(shell, tmp_path):
     answers = "-e servers=a,A,b:22,999.1.1.1 -e zone=../DB -e s3_endpoint=s3.example.org -e s3_bucket=s3://b -e s3_region="
-    answers += " -e production=maybe -e floating_address=here -e backups=there -e client_networks=office"
+    answers += " -e production=maybe -e floating_address=here -e backups=there -e client_networks=office -e postgres_major=14"
     said = shell(f"ansible-playbook neon_services.cluster.init {answers}", tmp_path, status=2)
     named = ("'b:22' is not", "'999.1.1.1' is not", "zone is", "endpoint is", "bucket is", "s3_region is")
     named += ("production is", "proxy_floating_address is", "backups is", "only a production inventory", "client_networks has")
-    for fault in ("name at least three different", *named, "keys are missing", "needs a password"):
+    for fault in ("name at least three different", *named, "postgres_major is '14'", "keys are missing", "needs a password"):
         assert fault in said
     assert "placeholder" in shell("ansible-playbook neon_services.cluster.init -e servers=a,b,c", tmp_path, status=2)
     assert not list(tmp_path.iterdir())
@@ -98,7 +98,7 @@ def test_init_names_every_bad_answer_and_writes_nothing(shell, tmp_path):
 INIT = "ansible-playbook neon_services.cluster.init -i localhost, --vault-password-file $PASSWORD"
 FIRST_PROMPTS = dict.fromkeys(
     ("DNS names", "ssh user", "DNS domain", "S3 service", "region", r"The bucket \[", "access key", "secret key"), ""
-) | {"clients connect": "198.51.100.0/24"}
+) | {"clients connect": "198.51.100.0/24", "Postgres major": ""}
 SCRIPTED = (
     "-e servers=db-1.example.org,db-2.example.org,db-3.example.org -e ssh_user=root -e zone=db.example.org -e s3_endpoint="
     " -e s3_region=eu-central-1 -e s3_bucket=my-neon-bucket -e s3_access_key= -e s3_secret_key="
@@ -114,6 +114,24 @@ def test_init_writes_the_shipped_example_on_a_terminal(shell, tmp_path, options,
     said = shell(f"{INIT} {options}", tmp_path, answers=answers, **KEYS)
     assert "WARNING" not in said and ("Is this for production" in said) == (not options)
     assert (tmp_path / "inventory/hosts.yml").read_text() == (ROOT / "inventory/three-servers/hosts.yml").read_text()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "answers", "written"),
+    [
+        ("", FIRST_PROMPTS | {"Postgres major": "Debian"}, {}),
+        (
+            f"{SCRIPTED} -e postgres_major=16",
+            {},
+            {"postgres_versions": [16], "postgres_repository_url": "https://apt.postgresql.org/pub/repos/apt"},
+        ),
+    ],
+)
+def test_init_takes_another_major_or_leaves_pgdg_out(shell, tmp_path, options, answers, written):
+    shell(f"{INIT} {options} -e production=false", tmp_path, answers=answers, **KEYS)
+    variables = yaml.safe_load((tmp_path / "inventory/hosts.yml").read_text())["all"]["vars"]
+    assert {name: value for name, value in variables.items() if name.startswith("postgres_")} == written
 
 
 @pytest.mark.long

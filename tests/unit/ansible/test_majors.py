@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from neon_services.ground import postgres_majors
 from tests.unit.ansible.conftest import ROOT
 
 GROUPS = {"all": ["cp", "ps", "c1", "c2"], "control_plane": ["cp"], "pageservers": ["ps"], "computes": ["c1", "c2"]}
@@ -71,7 +72,7 @@ def test_without_a_control_plane_the_inventory_says_what_is_in_use(rules):
         ({"postgres_versions": []}, "from 15 to 18"),
         ({"postgres_versions": 17.6}, "from 15 to 18"),
         ({"postgres_versions": "15, 17", "neon_machine": "cp"}, "differs between cp, ps"),
-        ({"postgres_repository_url": "file:/srv/apt", "postgres_repository_key": "key.asc"}, "needs postgres_repository_key"),
+        ({"postgres_repository_url": "file:/srv/apt", "postgres_repository_key": "key.asc"}, "key is not a key"),
     ],
 )
 def test_a_bad_setting_gets_one_error(rules, variables, why):
@@ -161,3 +162,9 @@ def test_locales_are_selected_once_in_any_spelling(load):
 def test_defaults_take_the_major_of_each_release(load, path):
     majors = ast.literal_eval(re.search(r"\{'\w+': \d+.*?\}", (ROOT / path).read_text())[0])
     assert {"bookworm": 15} | majors == load("module_utils/neon_majors.py").OF_RELEASE
+
+
+def test_init_proposes_the_newest_released_major_on_which_computes_are_verified(load):
+    majors = load("module_utils/neon_majors.py")
+    assert majors.NEWEST_RELEASED == postgres_majors.NEWEST_RELEASED
+    assert majors.NEWEST_RELEASED in postgres_majors.COMPUTE_MAJORS and str(majors.NEWEST_RELEASED) in majors.SUPPORTED

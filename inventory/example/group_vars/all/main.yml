@@ -29,7 +29,6 @@ control_plane_password_key: "{{ vault_password_key }}"
 # Debian 13 ships Postgres 17. Other majors come from PGDG's apt repository (docs/operate/postgres-versions.md).
 # postgres_versions: [17, 18]
 # postgres_repository_url: https://apt.postgresql.org/pub/repos/apt
-# postgres_repository_key: "{{ lookup('ansible.builtin.file', inventory_dir ~ '/.pgdg.asc') }}"
 # neon_extensions: [vector]
 # postgres_locales: [en_US.UTF-8]
 
