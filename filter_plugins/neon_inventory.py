@@ -277,7 +277,7 @@ def _floating_address_problems(groups: Groups, hostvars: HostVars) -> Iterator[s
         if (own := cluster.outside_address(hostvars, host)) in addresses:
             yield f"proxy_floating_address is {own}, the address of {host}: choose an unused address in the proxies' subnet"
     for host in wanted:
-        if (listen := cluster.given(hostvars[host], "proxy_listen_address")) not in ("0.0.0.0", "[::]"):
+        if (listen := cluster.given(hostvars[host], "proxy_listen_address")) not in ("*", "0.0.0.0", "[::]"):
             yield f"proxy_listen_address of {host} is {listen}: unset it, so that the proxy also listens on proxy_floating_address"
 
 

@@ -77,10 +77,11 @@ def ignore_new_clients(listener: socket.socket) -> None:
     listener.setsockopt(socket.IPPROTO_IP, _IP_MINTTL, 255)
 
 
-async def accept_clients(listener: socket.socket, balancers: Networks, serve: Serve) -> None:
+async def accept_clients(listeners: Sequence[socket.socket], balancers: Networks, serve: Serve) -> None:
     """Pass each client with its address to ``serve``, which then owns the socket, until cancelled."""
     reading: set[asyncio.Task[None]] = set()
-    async with asyncio.TaskGroup() as tasks:
+
+    async def accept(listener: socket.socket) -> None:
         async for client, address in clients(listener):
             if not any(ipaddress.ip_address(address) in network for network in balancers):
                 serve(client, address)
@@ -91,6 +92,10 @@ async def accept_clients(listener: socket.socket, balancers: Networks, serve: Se
             else:
                 FAILURES.labels("limit").inc()
                 client.close()
+
+    async with asyncio.TaskGroup() as tasks:
+        for listener in listeners:
+            tasks.create_task(accept(listener))
 
 
 async def _serve_after_header(client: socket.socket, balancer: str, serve: Serve) -> None:

@@ -47,7 +47,11 @@ def make_parser() -> argparse.ArgumentParser:
         "--zone", required=True, metavar="DOMAIN", help="endpoints are reached as ID.DOMAIN, such as db.example.org"
     )
     parser.add_argument(
-        "-p", "--proxy", default="127.0.0.1:4432", metavar="HOST:PORT", help="listen address for Postgres clients"
+        "-p",
+        "--proxy",
+        default="127.0.0.1:4432",
+        metavar="HOST:PORT",
+        help="listen address for Postgres clients; here and in --wss, the host * means all addresses of IPv4 and IPv6",
     )
     parser.add_argument(
         "--wss",

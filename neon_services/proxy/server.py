@@ -4,6 +4,7 @@ Invariant: nothing here is kept that another proxy behind the same name would ne
 """
 
 import asyncio
+import errno
 import logging
 import resource
 import socket
@@ -98,7 +99,7 @@ class ProxyServer:
         self._postgres_tls = ServerTls(config.tls_key, config.tls_cert, alpn=("postgresql",))
         self._https_tls = ServerTls(config.tls_key, config.tls_cert, alpn=("http/1.1",))
         self._tasks: list[asyncio.Task[None]] = []
-        self._listener: socket.socket | None = None
+        self._postgres: list[socket.socket] = []
         self._listeners: dict[str, socket.socket] = {}  # by option and address
         self._inherited: dict[str, socket.socket] = {}
         self._succession: Succession | None = None
@@ -148,7 +149,7 @@ class ProxyServer:
         try:
             await self._inherit()
             self._runners.append(await serve_socket(application, (await self._listen("--http", config.http)).dup()))
-            self._listener = await self._listen("--proxy", config.postgres)
+            self._postgres = await self._listen_for_clients("--proxy", config.postgres)
             for option, address, tls in (("--wss", config.https, self._https_tls), ("--local-web", config.local_web, None)):
                 if address is None:
                     continue
@@ -157,9 +158,9 @@ class ProxyServer:
                 runner = make_runner(sql, websocket, self._api, self._control_plane.why_not_ready, self._drain)
                 self._runners.append(runner)
                 await runner.setup()
-                listener = await self._listen(option, address)
+                listeners = await self._listen_for_clients(option, address)
                 assert runner.server is not None
-                serving = partial(accept, listener, runner.server, tls, computes, most_connections() // 4, config.balancers)
+                serving = partial(accept, listeners, runner.server, tls, computes, most_connections() // 4, config.balancers)
                 accepting.append(partial(serving, self._drain))
         except ConfigError:
             await self.stop()
@@ -175,7 +176,7 @@ class ProxyServer:
         if self._floating is not None:
             self._electing = supervise("the floating address", partial(self._floating.run, self._session, self.postgres_port))
             self._tasks.append(self._electing)
-        self._tasks.append(supervise("accepting clients", partial(self._front.accept, self._listener, config.balancers)))
+        self._tasks.append(supervise("accepting clients", partial(self._front.accept, self._postgres, config.balancers)))
         self._tasks.append(
             supervise("reloading of certificates", partial(watch, [self._postgres_tls, self._https_tls], CERTIFICATE_RELOAD_S))
         )
@@ -190,10 +191,17 @@ class ProxyServer:
         if self._inherited:  # a check of readiness that failed would move the floating address, and end its sessions
             await self._control_plane.wait_for_news()
 
-    async def _listen(self, option: str, address: tuple[str, int]) -> socket.socket:
+    async def _listen_for_clients(self, option: str, address: tuple[str, int]) -> list[socket.socket]:
+        """The host ``*`` gets a socket for each family, so that a reload can change between it and ``0.0.0.0``."""
+        if address[0] != "*":
+            return [await self._listen(option, address)]
+        ipv4 = await self._listen(option, ("0.0.0.0", address[1]))
+        return [ipv4, await self._listen(option, ("::", ipv4.getsockname()[1]), only_ipv6=True)] if _has_ipv6() else [ipv4]
+
+    async def _listen(self, option: str, address: tuple[str, int], *, only_ipv6: bool = False) -> socket.socket:
         name = f"{option}={address[0]}:{address[1]}"
         try:
-            listener = self._inherited.pop(name, None) or await _listen(*address)
+            listener = self._inherited.pop(name, None) or await _listen(*address, only_ipv6=only_ipv6)
         except OSError as error:
             raise ConfigError(f"{option}: cannot listen on {address[0]}:{address[1]}: {error.strerror or error}") from error
         listener.setblocking(False)
@@ -234,8 +242,7 @@ class ProxyServer:
     @property
     def postgres_port(self) -> int:
         """Return the port for Postgres clients (useful after listening on port 0)."""
-        assert self._listener is not None
-        return self._listener.getsockname()[1]
+        return self._postgres[0].getsockname()[1]
 
     async def drain(self) -> None:
         """Send new clients elsewhere, and close the sessions at idle moments."""
@@ -244,7 +251,7 @@ class ProxyServer:
             floating.election.is_leaving = True
         if self._config.drain_timeout_s:
             for name, listener in self._listeners.items():
-                if floating is not None and not name.startswith("--http="):
+                if floating is not None and not name.startswith("--http=") and not _is_only_ipv6(listener):
                     ignore_new_clients(listener)
                 elif name.startswith("--proxy="):  # the other ports tell load balancers of the drain
                     stop_accepting(listener)
@@ -271,7 +278,24 @@ class ProxyServer:
         await self._session.close()
 
 
-async def _listen(host: str, port: int) -> socket.socket:
-    """Return a listening socket. One on ``[::]`` accepts IPv4, too."""
+def _has_ipv6() -> bool:
+    """Return whether the kernel has IPv6, which ``ipv6.disable=1`` removes."""
+    try:
+        socket.socket(socket.AF_INET6).close()
+    except OSError as error:
+        if error.errno != errno.EAFNOSUPPORT:
+            raise
+        return False
+    return True
+
+
+def _is_only_ipv6(listener: socket.socket) -> bool:
+    """Return whether no client of the floating address, which is one of IPv4, comes to this socket."""
+    return listener.family == socket.AF_INET6 and bool(listener.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY))
+
+
+async def _listen(host: str, port: int, *, only_ipv6: bool) -> socket.socket:
+    """Return a listening socket. One on ``[::]`` accepts IPv4 too, unless ``only_ipv6`` is set."""
     [(family, _, _, _, address), *_] = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    return socket.create_server(address[:2], family=family, backlog=BACKLOG, dualstack_ipv6=family == socket.AF_INET6)
+    both = family == socket.AF_INET6 and not only_ipv6
+    return socket.create_server(address[:2], family=family, backlog=BACKLOG, dualstack_ipv6=both)

@@ -7,7 +7,7 @@ client takes the descriptors that others need.
 import asyncio
 import socket
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
 
 from aiohttp import web
@@ -136,7 +136,7 @@ class _Counted(asyncio.Protocol):
 
 
 async def accept(
-    listener: socket.socket,
+    listeners: Sequence[socket.socket],
     server: web.Server,
     tls: ServerTls | None,
     computes: Computes,
@@ -144,7 +144,7 @@ async def accept(
     balancers: Networks = (),
     drain: Drain | None = None,
 ) -> None:
-    """Serve the clients of a listening socket until cancelled, so many at once."""
+    """Serve the clients of listening sockets until cancelled, so many at once."""
     loop = asyncio.get_running_loop()
     connections: set[ExitStack] = set()
     beginning: set[asyncio.Task[None]] = set()
@@ -181,7 +181,7 @@ async def accept(
         task.add_done_callback(beginning.discard)
 
     try:
-        await accept_clients(listener, balancers, admit)
+        await accept_clients(listeners, balancers, admit)
     finally:
         for task in beginning:
             task.cancel()

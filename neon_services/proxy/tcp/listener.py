@@ -15,6 +15,7 @@ import asyncio
 import logging
 import socket
 import struct
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
@@ -103,10 +104,10 @@ class PostgresFront:
         self._most = most
         self._serving: set[asyncio.Task[None]] = set()
 
-    async def accept(self, listener: socket.socket, balancers: Networks = ()) -> None:
-        """Serve the clients of a listening socket until cancelled."""
+    async def accept(self, listeners: Sequence[socket.socket], balancers: Networks = ()) -> None:
+        """Serve the clients of listening sockets until cancelled."""
         with self._drain.closing_by(self._close_idle):
-            await accept_clients(listener, balancers, self._begin)
+            await accept_clients(listeners, balancers, self._begin)
 
     def _close_idle(self, quiet_s: float) -> None:
         self._copying.close_idle(quiet_s)

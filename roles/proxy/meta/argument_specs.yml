@@ -6,11 +6,11 @@ argument_specs:
         description: Internal. DNS domain of the endpoints, from neon_zone.
         type: str
       proxy_listen_address:
-        description: Listen address for clients.
+        description: Listen address for clients. The default means all addresses of IPv4 and IPv6, and 0.0.0.0 only those of IPv4.
         type: str
-        default: "0.0.0.0"
+        default: "*"
       proxy_http_listen_address:
-        description: Listen address for metrics. Defaults to the mesh address, or proxy_listen_address without a mesh.
+        description: Listen address for metrics. Defaults to the mesh address, or proxy_listen_address without a mesh, where the default then means only IPv4.
         type: str
       proxy_pg_port:
         description: Port for Postgres clients.

@@ -1,6 +1,8 @@
 """The command line: what is wrong is said in one line."""
 
+import errno
 import re
+import socket
 from pathlib import Path
 
 import pytest
@@ -9,7 +11,7 @@ from neon_services.ground.errors import ConfigError
 from neon_services.proxy.control_plane import TOKEN_VARIABLE
 from neon_services.proxy.limits import Rate
 from neon_services.proxy.main import main, make_parser, read_config
-from neon_services.proxy.server import ProxyConfig
+from neon_services.proxy.server import ProxyConfig, ProxyServer
 from tests.harness.credentials import Authority
 
 NEEDED = ["--zone", "db.test", "--tls-key", "k", "--tls-cert", "c"]
@@ -63,3 +65,21 @@ def test_a_wrong_certificate_and_a_port_that_is_taken(tmp_path: Path, capfd: pyt
 
 def test_the_token_is_no_option() -> None:
     assert TOKEN_VARIABLE in make_parser().format_help().replace("\n", "").replace(" ", "")
+
+
+async def test_a_kernel_without_ipv6_gets_only_a_socket_of_ipv4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class OnlyIpv4(socket.socket):
+        def __init__(self, family: int = -1, *more: int, **named: int) -> None:
+            if family == socket.AF_INET6:
+                raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+            super().__init__(family, *more, **named)
+
+    Authority(tmp_path).install(tmp_path, "*.db.test")
+    files = ["--tls-key", str(tmp_path / "server.key"), "--tls-cert", str(tmp_path / "server.crt")]
+    server = ProxyServer(config("--control-plane", "http://127.0.0.1:1", *files, "--proxy", "*:0", "--http", "127.0.0.1:0"))
+    monkeypatch.setattr(socket, "socket", OnlyIpv4)
+    await server.start()
+    try:
+        socket.create_connection(("127.0.0.1", server.postgres_port)).close()
+    finally:
+        await server.stop()
