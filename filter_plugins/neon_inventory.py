@@ -336,7 +336,6 @@ class FilterModule:
             "neon_metrics_targets": cluster.metrics_targets,
             "neon_address": cluster.address,
             "neon_mesh": cluster.mesh,
-            "neon_mesh_sources": cluster.mesh_sources,
             "neon_nodes": cluster.nodes,
             "neon_pageserver_processes": cluster.pageserver_processes,
             "neon_surplus_processes": cluster.surplus_processes,

@@ -476,13 +476,13 @@ def firewall_rules(groups: Groups, hostvars: HostVars, host: str) -> list[dict[s
 
 
 def mesh_sources(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
-    """Return the addresses from which the other machines of the mesh send to this one."""
+    """Return the inventory's addresses of the other machines of the mesh."""
     members = mesh_members(groups, hostvars)
     return sorted({outside_address(hostvars, peer) for name, peer in members.items() if name != machine(hostvars, host)})
 
 
 def peers(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
-    """Return the addresses or DNS names of other machines that the firewall of this one lets in."""
+    """Return the addresses or DNS names of other machines that this one must let in."""
     sources = (source for rule in firewall_rules(groups, hostvars, host) for source in rule["sources"])
     return sorted({*sources, *mesh_sources(groups, hostvars, host)})
 

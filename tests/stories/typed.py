@@ -1,4 +1,7 @@
-"""An inventory as people type it, on hosts as they are: DNS names, quoted values, data in /home, links with an MTU of 1450."""
+"""An inventory as people type it, on hosts as they are: DNS names, quoted values, data in /home, links with an MTU of 1450.
+
+The names are those of secondary addresses, from which the hosts send nothing unasked.
+"""
 
 import copy
 import json
@@ -52,8 +55,10 @@ def run() -> None:
     groups["computes"]["three"]["firewall_enabled"] = "no"
     with Cluster(NAME, groups) as cluster:
         cluster.make_hosts(*_HOSTS, also="postgresql-17-rum,postgresql-17-pgaudit")
-        names = "".join(f"{cluster.address(host)} {host}.example.test\\n" for host in _HOSTS)
+        named = {host: ".1".join(cluster.address(host).rsplit(".", 1)) for host in _HOSTS}
+        names = "".join(f"{address} {host}.example.test\\n" for host, address in named.items())
         for host in _HOSTS:
+            cluster.lab("exec", host, "--", "ip", "address", "add", f"{named[host]}/24", "dev", "eth0")
             cluster.lab("exec", host, "--", "sh", "-ec", f"printf '{names}' >> /etc/hosts")
         # The hosts' own interfaces keep 1500, so they cannot learn of the limit.
         for link in json.loads(cluster.lab("run", "--", "ip", "-json", "link", "show", "type", "veth")):
@@ -74,13 +79,14 @@ def run() -> None:
         cluster.variables["firewall_client_networks"] = cluster.variables.pop("firewall_client_network")
         blocking = ["ipproto", "udp", "dport", "51820", "blackhole"]  # as a provider's firewall, which no host can list
         cluster.lab("exec", "two", "--", "ip", "rule", "add", *blocking)
-        cluster.play("site.yml", fails_with=f"from {cluster.address('one')} to UDP port 51820 of {cluster.address('two')}")
+        cluster.play("site.yml", fails_with=f"from {cluster.address('one')} to UDP port 51820 of {named['two']}")
         if cluster.lab("exec", "one", "--", "find", "/etc/systemd/system", "-name", "safekeeper*"):
             raise Failed("site.yml has installed a service although the mesh is blocked")
         cluster.lab("exec", "two", "--", "ip", "rule", "delete", *blocking)
         cluster.play("site.yml")
-        if cluster.address("two") not in cluster.lab("exec", "one", "--", "nft", "list", "table", "inet", "neon"):
-            raise Failed("the firewall does not have the address of a peer that the inventory names")
+        rules = cluster.lab("exec", "one", "--", "nft", "list", "table", "inet", "neon")
+        if named["two"] not in rules or cluster.address("two") not in rules:
+            raise Failed("the firewall lacks the other proxy's address in the inventory, or the one from which it probes")
         if cluster.lab("exec", "three", "--", "find", "/etc", "-maxdepth", "1", "-name", "neon-firewall.nft"):
             raise Failed("firewall_enabled=no has not kept the firewall off")
         check_host(cluster, "one", 1)

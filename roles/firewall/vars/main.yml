@@ -1,5 +1,4 @@
 __firewall_rules: "{{ groups | neon_firewall_rules(hostvars, inventory_hostname) }}"
-__firewall_mesh: "{{ groups | neon_mesh_sources(hostvars, inventory_hostname) if cluster_mesh else [] }}"
 __firewall_client_ports: "{{ groups | neon_client_ports(hostvars, inventory_hostname) }}"
 __firewall_ports: "{{ (__firewall_rules | map(attribute='port') | list + __firewall_client_ports) | map('string') | unique | sort }}"
 __firewall_endpoint_ports: "{{ __firewall_ports | select('search', '-') }}"
@@ -13,5 +12,10 @@ __firewall_proxy_ports: >-
   {{ __firewall_proxies | map(attribute='pg_port') + __firewall_proxies | map(attribute='https_port')
      + __firewall_proxies | map(attribute='name') | map('extract', hostvars)
        | map(attribute='proxy_http_port', default=cluster_defaults.proxy_http_port) }}
+# The other proxies probe the floating address from their first address in its subnet, which need not be that of the inventory.
+__firewall_probing: >-
+  {{ (__cluster_seen.floating.peers
+      + groups.all | map('extract', hostvars) | selectattr('__cluster_seen.floating.source', 'defined')
+        | map(attribute='__cluster_seen.floating.source') | reject('eq', __cluster_seen.floating.source) | list) | unique | sort }}
 __firewall_resolved: "{{ __cluster_seen.resolved | default({}) }}"
 __firewall_client_networks: "{{ firewall_client_networks | neon_list }}"

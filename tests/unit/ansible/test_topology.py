@@ -229,7 +229,7 @@ def test_the_table_of_ports_is_what_the_firewall_opens(topology: ModuleType) -> 
             found.setdefault((port, "clients", "outside"), []).append(host)
         for rule in topology.firewall_rules(groups, hostvars, host):
             found.setdefault((rule["port"], rule["comment"].partition(" from ")[2], "mesh"), []).append(host)
-    rows = [f"| {topology.defaults()['mesh_port']}, UDP | all | all | outside |"]
+    rows = [f"| {topology.defaults()['mesh_port']}, UDP | all | any address | outside |"]
     for (port, users, network), hosts in sorted(found.items(), key=lambda row: row[0][2], reverse=True):
         rows.append(f"| {port} | {'all' if len(hosts) == len(topology.ROLES) else ', '.join(hosts)} | {users} | {network} |")
     document = (Path(topology.__file__ or "").parents[1] / "docs/operate/security.md").read_text().splitlines()
