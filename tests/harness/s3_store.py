@@ -44,6 +44,7 @@ class Store(ThreadingHTTPServer):
         super().__init__((host, 0), Handler)
         self.objects: dict[str, bytes] = {}
         self.uploads: dict[str, Upload] = {}
+        self.part_sizes: list[int] = []  #: of the multipart upload that was completed last
         self.asked: list[str] = []  #: paths that were read
         self.conditions = "honour"
         self.unavailable = False
@@ -240,6 +241,7 @@ class Handler(BaseHTTPRequestHandler):
     def CompleteMultipartUpload(self) -> Answer:
         if (upload := self.server.uploads.pop(self.query["uploadId"], None)) is None:
             return _error(404, "NoSuchUpload")
+        self.server.part_sizes = [len(part) for _, part in sorted(upload.parts.items())]
         self.server.objects[upload.path] = b"".join(part for _, part in sorted(upload.parts.items()))
         return 200, b"<CompleteMultipartUploadResult/>"
 

@@ -74,7 +74,8 @@ class RemoteStorage(ABC):
     async def put_stream(self, key: str, chunks: Iterator[bytes], size_hint: int = 0) -> None:
         """Store what a blocking iterator yields; if that raises, nothing is stored.
 
-        The object may have 80 GB, or twice ``size_hint``. This default holds it in memory.
+        The object may have 8 GB, or twice ``size_hint``; Scaleway takes at most 250 GiB, or a fifth of a larger hint.
+        This default holds it in memory.
         """
         await self.put(key, await asyncio.to_thread(b"".join, chunks))
 

@@ -27,7 +27,19 @@ _ABSENT = ("NoSuchKey", "404", "NotFound")
 #: R2 takes one write a second to a key, and answers 429 to others.
 _THROTTLED_WAIT_S, _THROTTLED_ATTEMPTS = 1.0, 6
 
-_PART_BYTES_MIN, _PARTS_MAX, _PARTS_AT_ONCE = 8 << 20, 10_000, 4
+_PART_BYTES_MIN, _PART_BYTES_LARGE = 8 << 20, 256 << 20
+_PARTS_MAX, _PARTS_MAX_OF_SCALEWAY = 10_000, 1_000
+
+
+def plan_parts(size_hint: int) -> tuple[int, int]:
+    """Return the size of a stream's parts, and how many are sent at once. Those and the next one are in memory.
+
+    The parts cannot grow during the upload, because R2 takes only parts of one size. They hold twice the hint. They are
+    made few enough for Scaleway only as long as that leaves them a moderate size.
+    """
+    few = min(2 * size_hint // _PARTS_MAX_OF_SCALEWAY + 1, _PART_BYTES_LARGE)
+    part_bytes = max(_PART_BYTES_MIN, few, -(-2 * size_hint // _PARTS_MAX))
+    return part_bytes, 4 if 2 * part_bytes <= _PART_BYTES_LARGE else 2
 
 
 class _ChunksAsFile(io.RawIOBase):
@@ -159,10 +171,9 @@ class S3Storage(Threaded):
     async def put_stream(self, key: str, chunks: Iterator[bytes], size_hint: int = 0) -> None:
         from boto3.s3.transfer import TransferConfig
 
-        config = TransferConfig(
-            multipart_chunksize=max(_PART_BYTES_MIN, 2 * size_hint // _PARTS_MAX + 1), max_concurrency=_PARTS_AT_ONCE
-        )
-        config.max_in_memory_upload_chunks = _PARTS_AT_ONCE
+        part_bytes, at_once = plan_parts(size_hint)
+        config = TransferConfig(multipart_chunksize=part_bytes, max_concurrency=at_once)
+        config.max_in_memory_upload_chunks = at_once
         file = io.BufferedReader(_ChunksAsFile(chunks))  # boto3 takes a short read for the end
         await self._call(
             key, lambda: self._client.upload_fileobj(file, self._bucket, self._prefix + key, Config=config), writes=True
