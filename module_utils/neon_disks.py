@@ -9,11 +9,19 @@ import stat
 from pathlib import Path
 
 _REMEMBERED = re.compile(r"^AssertPathIsMountPoint=(.+)$", re.MULTILINE)
+_MOUNTS = Path("/proc/self/mountinfo")
+
+
+def _is_mounted(path: str | Path) -> bool:
+    """Return whether systemd takes the path for a mount point. ``os.path.ismount`` also takes a Btrfs subvolume for one."""
+    listed = (line.split(b" ")[4] for line in _MOUNTS.read_bytes().splitlines())
+    points = {re.sub(rb"\\([0-7]{3})", lambda escape: bytes([int(escape[1], 8)]), point) for point in listed}
+    return os.fsencode(os.path.realpath(path)) in points | {b"/"}  # in a chroot, the root is not listed
 
 
 def absent(unit: str | None) -> list[str]:
     """Return the mount points that a unit asks for and that have nothing mounted."""
-    return [path for path in _REMEMBERED.findall(unit or "") if not os.path.ismount(path)]
+    return [path for path in _REMEMBERED.findall(unit or "") if not _is_mounted(path)]
 
 
 def repair(name: str) -> str:
@@ -26,7 +34,7 @@ def repair(name: str) -> str:
 
 def lines(data: str) -> str:
     """Return the lines of the section [Unit] that require this directory and the disk that it is on now."""
-    disk = next(path for path in (Path(data), *Path(data).parents) if os.path.ismount(path))
+    disk = next(path for path in (Path(data), *Path(data).parents) if _is_mounted(path))
     return f"RequiresMountsFor={data}\n" + ("" if disk == Path("/") else f"AssertPathIsMountPoint={disk}\n")
 
 

@@ -184,14 +184,31 @@ def test_a_generic_virtual_cpu_is_refused(preflight: ModuleType) -> None:
     assert not list(preflight.processor("processor\t: 0\nFeatures\t: fp asimd crc32\n")), "arm64"
 
 
-def test_an_unmounted_disk_is_no_empty_one(preflight: ModuleType, disks: ModuleType, tmp_path: Path, monkeypatch: Any) -> None:
-    mounted = {"/", "/srv/disk"}
-    monkeypatch.setattr(os.path, "ismount", lambda path: str(path) in mounted)
+@pytest.fixture
+def mount(disks: ModuleType, preflight: ModuleType, tmp_path: Path, monkeypatch: Any) -> Callable[..., None]:
+    """Sets the mount points besides the root, spelled as the kernel lists them."""
+    table = tmp_path / "mountinfo"
+    for names in (vars(disks), preflight.absent.__globals__):
+        monkeypatch.setitem(names, "_MOUNTS", table)
+    return lambda *paths: table.write_text("".join(f"30 1 0:29 / {path} rw - btrfs /dev/vdb rw\n" for path in ("/", *paths)))
+
+
+def test_a_btrfs_subvolume_is_no_disk(disks: ModuleType, mount: Callable[..., None], monkeypatch: Any) -> None:
+    """A subvolume has a device number of its own, so Python calls it a mount point. systemd does not."""
+    monkeypatch.setattr(os.path, "ismount", lambda path: str(path) in ("/", "/srv/my disk", "/srv/my disk/subvolume"))
+    mount(r"/srv/my\040disk")
+    assert disks.lines("/srv/my disk/subvolume/sk").endswith("\nAssertPathIsMountPoint=/srv/my disk\n")
+
+
+def test_an_unmounted_disk_is_no_empty_one(
+    preflight: ModuleType, disks: ModuleType, tmp_path: Path, mount: Callable[..., None]
+) -> None:
+    mount("/srv/disk")
     assert disks.lines("/var/lib/x") == "RequiresMountsFor=/var/lib/x\n"
     unit = f"[Unit]\n{disks.lines('/srv/disk/sk')}[Service]\n"
     (tmp_path / "safekeeper@1.service").write_text(unit)
     assert disks.absent(unit) == [] and not list(preflight.disks(["/"], 0, tmp_path))
-    mounted.remove("/srv/disk")
+    mount()
     assert disks.absent(unit) == ["/srv/disk"]
     ((fault, repair),) = preflight.disks(["/"], 0, tmp_path)
     assert "safekeeper@1.service" in fault and "/srv/disk" in fault and "mount it" in repair
