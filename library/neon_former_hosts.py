@@ -9,7 +9,16 @@ from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 
-from ..module_utils.neon_s3 import NOTHING_THERE, STORE, fetch, has_pages, read_cluster, read_epoch, sealed_otherwise
+from ..module_utils.neon_s3 import (
+    NOTHING_THERE,
+    STORE,
+    fetch,
+    has_pages,
+    read_cluster,
+    read_epoch,
+    sealed_otherwise,
+    use_proxies_of_services,
+)
 
 DOCUMENTATION = r"""
 module: neon_former_hosts
@@ -110,6 +119,7 @@ def answers(address: tuple[str, int], timeout_s: float) -> bool:
 
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
+    use_proxies_of_services()
     p = module.params
     where = " below ".join(filter(None, (f"bucket {p['store']['bucket']}", p["store"]["prefix"])))
     try:

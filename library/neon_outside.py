@@ -15,7 +15,7 @@ from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.neon_formats import is_ipv4
 from ..module_utils.neon_outside import Fault, alertmanager, directory, identity_provider, of_others
-from ..module_utils.neon_s3 import STORE, Use, examine
+from ..module_utils.neon_s3 import STORE, Use, examine, use_proxies_of_services
 
 DOCUMENTATION = r"""
 module: neon_outside
@@ -206,6 +206,7 @@ def find_faults(p: Mapping[str, Any]) -> dict[str, list[Fault]]:
 
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
+    use_proxies_of_services()
     module.exit_json(faults=find_faults(module.params))
 
 

@@ -26,7 +26,17 @@ from ..module_utils.neon_formats import is_ipv4
 from ..module_utils.neon_http import Api, ApiError, listens, node_address
 from ..module_utils.neon_majors import OF_RELEASE, removed
 from ..module_utils.neon_releases import too_old
-from ..module_utils.neon_s3 import STORE, Fault, examine, fetch, has_pages, other_cluster, read_cluster, sealed_otherwise
+from ..module_utils.neon_s3 import (
+    STORE,
+    Fault,
+    examine,
+    fetch,
+    has_pages,
+    other_cluster,
+    read_cluster,
+    sealed_otherwise,
+    use_proxies_of_services,
+)
 from ..module_utils.neon_topology import first_process, surplus_processes
 from ..module_utils.neon_turns import begun
 
@@ -582,6 +592,7 @@ def has_user(name: str) -> bool:
 
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
+    use_proxies_of_services()
     p = module.params
     ahead_s = time.time() - p["asked_at"]
     own_store_runs = Path("/etc/systemd/system/object_store.service").exists()

@@ -31,6 +31,7 @@ from ..module_utils.neon_s3 import (
     other_cluster,
     read_cluster,
     sealed_otherwise,
+    use_proxies_of_services,
 )
 
 DOCUMENTATION = r"""
@@ -372,6 +373,7 @@ def ensure(module: AnsibleModule, scratch: Path) -> dict[str, bool]:
 
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
+    use_proxies_of_services()
     try:
         from boto3.exceptions import Boto3Error
         from botocore.exceptions import BotoCoreError, ClientError

@@ -8,6 +8,7 @@ import functools
 import hashlib
 import hmac
 import json
+import os
 import re
 import secrets
 import shlex
@@ -21,6 +22,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from http.client import HTTPException
+from pathlib import Path
 from typing import Any
 
 CLOCK_LIMIT_S = 300  # stores refuse signatures from 15 minutes on
@@ -76,6 +78,18 @@ class Use:
 
 
 OF_THE_CLUSTER = Use()
+
+
+def use_proxies_of_services(systemd: Path = Path("/run/systemd/system")) -> None:
+    """Replace the login's HTTP proxies in this process with those that systemd gives every service, which are usually none.
+
+    Otherwise a check would reach the store by another way than the services do.
+    """
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        del os.environ[name]
+    if systemd.exists():
+        shown = json.loads(subprocess.check_output(["systemctl", "show-environment", "--output=json"]))
+        os.environ.update({name: value for name, value in shown.items() if name.lower().endswith("_proxy")})
 
 
 def signature(secret_key: str, scope: str, text: str) -> str:

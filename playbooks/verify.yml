@@ -57,6 +57,8 @@
 - name: Check the status and identity of every storage service
   hosts: storage_broker:safekeepers:pageservers
   gather_facts: false
+  module_defaults:
+    ansible.builtin.uri: {use_proxy: false} # the login's HTTP proxy does not lead into the cluster
   roles:
     - role: cluster
   tasks:
@@ -69,7 +71,6 @@
     - name: Check that this host reaches every broker
       ansible.builtin.uri:
         url: "{{ item }}/status"
-        use_proxy: false
       loop: "{{ cluster_topology.broker_endpoint | split(',') }}"
       when:
         - groups['storage_broker'] | length > 1

@@ -1,7 +1,7 @@
 __bucket_mirror_credentials_file: "{{ cluster_config_dir }}/bucket_mirror.credentials"
 __bucket_mirror_program: "{{ neon_services_release_dir }}/bin/neon-mirror"
 __bucket_mirror_as_service: >-
-  {{ ['runuser', '-u', cluster_user, '--', 'env', '--chdir=/', 'AWS_SHARED_CREDENTIALS_FILE=' ~ __bucket_mirror_credentials_file] }}
+  {{ remote_storage_as_user + ['AWS_SHARED_CREDENTIALS_FILE=' ~ __bucket_mirror_credentials_file] }}
 __bucket_mirror_table: >-
   {{ ({'local_path': bucket_mirror_local_path} if bucket_mirror_local_path
       else {'bucket_name': bucket_mirror_bucket, 'bucket_region': bucket_mirror_region, 'prefix_in_bucket': bucket_mirror_prefix,

@@ -40,8 +40,11 @@ __remote_storage_root_keys:
   owner: "{{ cluster_user }}"
   mode: "0600"
   fixed: the bucket is encrypted with it. Restore remote_storage_encryption_key, or run playbooks/rotate_root_key.yml to its end
-# Runs a command as the services do.
-remote_storage_as_service: "{{ ['runuser', '-u', cluster_user, '--', 'env', '--chdir=/'] + remote_storage_environment }}"
+# Runs a command as the services do: as their user, and with the HTTP proxies of systemd instead of those of the login.
+remote_storage_as_service: "{{ remote_storage_as_user + remote_storage_environment }}"
+remote_storage_as_user: "{{ ['bash', '-c', __remote_storage_proxies, 'bash', 'runuser', '-u', cluster_user, '--', 'env', '--chdir=/'] }}"
+__remote_storage_proxies: >-
+  unset $(compgen -e | grep -ix '.*_proxy'); set -a; eval "$(systemctl show-environment | grep -i '^[a-z]*_proxy=')"; exec "$@"
 # How neon-admin opens the bucket: Storage in neon_services/admin/programs.py.
 remote_storage_for_admin:
   pages: "{{ remote_storage_pageserver | to_toml_value }}"

@@ -50,7 +50,13 @@ def test_the_program_gets_the_tables(role: str, prefixes: dict[str, str], key_co
     program.chmod(0o755)
     variables = {"neon_services_release_dir": str(tmp_path), "remote_storage_encryption_key_command": key_command}
     storage = msgspec.json.decode(subprocess.check_output(["sh", "-c", render(role, HOST | variables)]), type=Storage)
-    assert storage.as_service[:3] == ["runuser", "-u", "neon"] and storage.encrypted == bool(key_command)
+    assert storage.encrypted == bool(key_command)
+    for name, script in (("systemctl", "echo LANG=C; echo https_proxy=ours"), ("runuser", 'echo "$1 $2"; shift 3; exec "$@"')):
+        program.with_name(name).write_text(f"#!/bin/sh\n{script}\n")
+        program.with_name(name).chmod(0o755)
+    login = {"PATH": f"{program.parent}:/usr/bin:/bin", "HTTP_PROXY": "the login's", "https_proxy": "the login's"}
+    user, *environment = subprocess.check_output([*storage.as_service, "env"], env=login, text=True).splitlines()
+    assert user == "-u neon" and [line for line in environment if "_proxy=" in line.lower()] == ["https_proxy=ours"]
     assert storage.libraries == f"{tmp_path}/postgres"
     for name, prefix in prefixes.items():
         table = parse_remote_storage_option(getattr(storage, name))

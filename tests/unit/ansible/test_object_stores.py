@@ -16,6 +16,7 @@ from neon_services.ground.remote_storage import S3Storage
 from neon_services.local.certificates import Authority
 from neon_services.storage_scrubber.probe import Unfit, probe
 from tests.harness.s3_store import running_store, slow_bucket
+from tests.support.cluster import free_port
 from tests.unit.ansible.conftest import ROOT
 
 
@@ -123,14 +124,14 @@ async def test_the_probe_only_warns_when_uploads_cannot_be_aborted():
         assert "lifecycle rule" in warning
 
 
-def run_module(tmp_path, **arguments):
+def run_module(tmp_path, module="s3_bucket", **arguments):
     """The module as Ansible starts it on a host, with this Python, which has the release."""
     (tmp_path / "arguments.json").write_text(json.dumps({"ANSIBLE_MODULE_ARGS": arguments}))
     start = (
         "import ansible.module_utils, ansible.modules, runpy;"
         f"ansible.module_utils.__path__.append({str(ROOT / 'module_utils')!r});"
         f"ansible.modules.__path__.append({str(ROOT / 'library')!r});"
-        "runpy.run_module('ansible.modules.s3_bucket', run_name='__main__')"
+        f"runpy.run_module('ansible.modules.{module}', run_name='__main__')"
     )
     done = subprocess.run([sys.executable, "-c", start, tmp_path / "arguments.json"], capture_output=True, text=True)
     assert done.stdout, done.stderr
@@ -153,6 +154,29 @@ def test_the_module_proves_a_store_with_every_quirk_at_once(tmp_path, private):
     assert run_module(tmp_path, **arguments)["changed"] is False
     private.denied = {"DeleteObjects"}
     assert "the services cannot use bucket b: deleting" in run_module(tmp_path, **arguments)["msg"]
+
+
+@pytest.mark.long
+def test_the_checks_ignore_the_http_proxy_of_the_login(tmp_path, store, monkeypatch):
+    """No unit gets that proxy, so a check that took it would say nothing about the services."""
+    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{free_port()}")
+    for name in ("no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+    ours = settings(store, "ours")
+    host = {"asked_at": 0, "releases": [], "ports": {}, "config_dir": str(tmp_path), "user": "nobody", "firewall": False}
+    assert "object store" not in str(run_module(tmp_path, "neon_preflight", **host, store=ours)["faults"])
+    assert store.requests["PutObject"]
+    assert run_module(tmp_path, **ours).get("probed")
+
+
+def test_the_checks_take_the_http_proxy_that_systemd_gives_every_service(load, tmp_path, monkeypatch):
+    systemctl = tmp_path / "systemctl"
+    systemctl.write_text(f"#!/bin/sh\necho '{json.dumps({'PATH': '/bin', 'https_proxy': 'http://127.0.0.1:2'})}'\n")
+    systemctl.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(os, "environ", {"PATH": str(tmp_path), "HTTPS_PROXY": "http://127.0.0.1:1", "no_proxy": "*"})
+    load("module_utils/neon_s3.py").use_proxies_of_services(systemd=tmp_path)
+    assert os.environ == {"PATH": str(tmp_path), "https_proxy": "http://127.0.0.1:2"}
 
 
 @pytest.mark.parametrize("kind", ["session_token", "credential_process"])
