@@ -29,12 +29,16 @@ def _image(lab: Lab, args: argparse.Namespace) -> None:
 
 def _up(lab: Lab, args: argparse.Namespace) -> None:
     preflight.require(lab.state)
-    install = split_list(args.install)
+    install, user_data = split_list(args.install), None
+    if args.user_data:
+        if not args.virtual or not args.user_data.is_file():
+            raise UserError(f"--user-data {args.user_data}: name a file that exists, and add --virtual")
+        user_data = args.user_data.read_text()
     if args.virtual:
         virtual_hosts.require_emulator()
-        install += virtual_hosts.PACKAGES
+        install += virtual_hosts.PACKAGES if user_data is None else virtual_hosts.PROVIDER_PACKAGES
     image = lab.images.image(args.suite, install=install, mirror=split_list(args.mirror))
-    lab.up(args.names, image, memory=args.memory, suppress_sync=args.suppress_sync, virtual=args.virtual)
+    lab.up(args.names, image, memory=args.memory, suppress_sync=args.suppress_sync, virtual=args.virtual, user_data=user_data)
 
 
 def _list(lab: Lab, args: argparse.Namespace) -> None:
@@ -166,6 +170,9 @@ def _parser() -> argparse.ArgumentParser:
     kind.add_argument("--virtual", action="store_true", help="a QEMU machine with its own kernel: about 20 times slower")
     kind.add_argument(
         "--suppress-sync", action="store_true", help="fsync does nothing in the host: fast, and unsafe on purpose"
+    )
+    sub.add_argument(
+        "--user-data", type=Path, metavar="FILE", help="with --virtual: a provider's Debian, which cloud-init sets up from FILE"
     )
     command("list", _list, "show the hosts").add_argument("--json", action="store_true")
     command("inventory", _inventory, "print an Ansible inventory as JSON")

@@ -35,7 +35,7 @@ from lab.processes import (
 # machine uses; both vanish with the host. One cgroup per host is a must: systemd kills by cgroup. The lock is that
 # of remove_cgroup(), which takes empty parents away. With the default CPU weight, all hosts together would get as much as one
 # Ansible worker, which the kernel schedules as a group of its own, and their services would time out on a busy machine.
-_LAUNCH = """
+_JOIN_CGROUP = """
     for controller in memory cpu; do
         if [ -e /sys/fs/cgroup/$controller/cgroup.procs ]; then
             flock /sys/fs/cgroup mkdir -p /sys/fs/cgroup/$controller/$CGROUP
@@ -47,6 +47,8 @@ _LAUNCH = """
     [ -e /sys/fs/cgroup/cgroup.controllers ] || mount -t cgroup2 cgroup2 /sys/fs/cgroup
     flock /sys/fs/cgroup mkdir -p /sys/fs/cgroup/$CGROUP
     echo $$ > /sys/fs/cgroup/$CGROUP/cgroup.procs
+"""
+_LAUNCH = """
     mount -t overlay overlay -o lowerdir=$LOWERS,upperdir=$DISK,workdir=$WORK $ROOT
     mkdir -p /run/systemd && mount -t tmpfs tmpfs /run/systemd
     status=133  # what nspawn returns when the host reboots itself
@@ -115,7 +117,7 @@ class Host:
         # A host has no console to log in on.
         for unit in ("console-getty.service", "getty@.service"):
             self._inside(f"etc/systemd/system/{unit}").symlink_to("/dev/null")
-        if suppress_sync:
+        if suppress_sync or self.virtual:
             self.write(f"{_PACKAGES}/lab_zip_bytecode.py", Path(__file__).with_name("zip_bytecode.py").read_text())
             self.write(f"{_PACKAGES}/lab_zip_bytecode.pth", "import lab_zip_bytecode\n")
         spec = {
@@ -181,8 +183,6 @@ class Host:
             "NOTIFY_SOCKET": str(self.run / "notify"),
             # /proc/sys/net is the host's own; the rest of /proc/sys is the machine's.
             "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "network",
-            "CGROUP": f"{CGROUP_TOP}/{self._cgroup}",
-            "MEMORY": spec["memory"] or "",
             "LOWERS": ":".join(spec["lowers"]),
             "DISK": str(self.disk),
             "WORK": str(self.home / "work"),
@@ -194,12 +194,17 @@ class Host:
         ):
             ready.bind(str(self.run / "notify"))
             child = subprocess.Popen(
-                ["unshare", "--mount", "--propagation", "private", "sh", "-ec", _LAUNCH, "sh", *nspawn],
+                self._in_cgroup(_LAUNCH, nspawn, spec["memory"] or ""),
                 stdin=subprocess.DEVNULL, stdout=console, stderr=console, start_new_session=True, env=environment,
             )  # fmt: skip
             write_pid_file(self.run / "supervisor.pid", child.pid)
             self._wait_ready(ready, child, time.monotonic() + timeout_s)
         (self.run / "notify").unlink()
+
+    def _in_cgroup(self, script: str, arguments: list[str], memory: str = "") -> list[str]:
+        """Return the command that runs a shell script in the host's cgroup, and in a mount namespace of its own."""
+        shell = ["env", f"CGROUP={CGROUP_TOP}/{self._cgroup}", f"MEMORY={memory}", "sh", "-ec", _JOIN_CGROUP + script, "sh"]
+        return ["unshare", "--mount", "--propagation", "private", *shell, *arguments]
 
     def _wait_ready(self, ready: socket.socket, child: subprocess.Popen, deadline: float) -> None:
         ready.settimeout(0.2)

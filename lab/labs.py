@@ -100,7 +100,14 @@ class Lab:
             staged.rename(record)
 
     def up(
-        self, names: list[str], image: Image, *, memory: str | None = None, suppress_sync: bool = False, virtual: bool = False
+        self,
+        names: list[str],
+        image: Image,
+        *,
+        memory: str | None = None,
+        suppress_sync: bool = False,
+        virtual: bool = False,
+        user_data: str | None = None,
     ) -> None:
         """Create the hosts that are new and power on those that are off; the others are left as they are."""
         for name in names:
@@ -115,7 +122,10 @@ class Lab:
             public_key = Path(f"{self.key}.pub").read_text()
             for name in names:
                 if name not in known:
-                    self._host(name, virtual=virtual).create(next(numbers), image, public_key, memory, suppress_sync)
+                    new = self._host(name, virtual=virtual)
+                    new.create(next(numbers), image, public_key, memory, suppress_sync)
+                    if isinstance(new, VirtualHost):
+                        new.configure(user_data)
             everyone = self.hosts()
             table = hosts_file((host.name, host.address.ip) for host in everyone)
             for host in everyone:

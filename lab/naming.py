@@ -13,6 +13,8 @@ from debian_images.shell import UserError
 _NAME = re.compile(r"[a-z][a-z0-9]{0,23}(-[a-z0-9]+)*")
 _PREFIX = "10.203"
 _FIRST_HOST, _LAST_HOST = 11, 249
+#: Only the bridge and the hosts that cloud-init sets up have IPv6 addresses. All labs use the same /64.
+IPV6_PREFIX = "fd00:203::"
 
 
 def checked_name(kind: str, name: str) -> str:
@@ -51,6 +53,10 @@ class Address:
     @property
     def ip(self) -> str:
         return f"{self.subnet}.{self.number}"
+
+    @property
+    def ipv6(self) -> str:
+        return f"{IPV6_PREFIX}{self.number}"
 
     @property
     def gateway(self) -> str:

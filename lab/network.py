@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from debian_images.shell import UserError, sh
-from lab.naming import Address
+from lab.naming import IPV6_PREFIX, Address
 
 _DROPS = "lab_drops"
 
@@ -73,7 +73,11 @@ class LabNetwork:
 
     def plug_in_tap(self, address: Address) -> None:
         """Add a TAP device to the bridge for a virtual machine, whose emulator opens the device."""
-        _batch(self.namespace, f"tuntap add {address.port} mode tap\nlink set {address.port} master br0 up\n")
+        _batch(
+            self.namespace,
+            f"tuntap add {address.port} mode tap\nlink set {address.port} master br0 up\n"
+            f"addr replace {IPV6_PREFIX}1/64 dev br0 nodad\n",
+        )
 
     def unplug(self, host: str, address: Address) -> None:
         """Remove the host's cable and namespace, whatever of them is there."""

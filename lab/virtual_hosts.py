@@ -1,9 +1,11 @@
 """A host with a kernel of its own: QEMU with software emulation, for what a container cannot show.
 
 Its first boot turns the image, the host's own files and the apt mirror into one ext4 disk, which ``write`` no longer reaches.
+A second disk is empty. GRUB boots the kernel that was installed last.
 A power-off loses the guest's page cache, but nothing that the guest has sent to its disk.
 """
 
+import json
 import os
 import platform
 import shlex
@@ -11,13 +13,26 @@ import shutil
 import subprocess
 import time
 
-from debian_images.images import Image
 from debian_images.shell import UserError, sh
 from lab.hosts import BootFailed, Host
+from lab.naming import IPV6_PREFIX
 from lab.processes import kill, wait_gone, write_pid_file
 
+_TO_BOOT = ["grub-pc-bin", "udev", "kmod", "e2fsprogs"]
 #: What an image needs besides a container's packages.
-PACKAGES = ["linux-image-cloud-amd64", "udev", "kmod", "e2fsprogs"]
+PACKAGES = ["linux-image-cloud-amd64", *_TO_BOOT]
+#: The same for a provider's Debian: the installer's kernel and standard system, and what Debian's cloud images add.
+PROVIDER_PACKAGES = [
+    "linux-image-amd64", *_TO_BOOT, "'~prequired'", "'~pimportant'", "'~pstandard'", "apparmor", "zstd",
+    "cloud-init", "netplan.io", "systemd-resolved", "systemd-timesyncd", "unattended-upgrades",
+]  # fmt: skip
+#: With no other source than the seed on its disk, cloud-init asks no metadata service. The lab has made the host's key.
+_CLOUD_INIT = """datasource_list: [NoCloud]
+ssh_deletekeys: false
+ssh_genkeytypes: [ed25519]
+apt: {preserve_sources_list: true}
+system_info: {network: {renderers: [netplan]}}
+"""
 _QEMU = "qemu-system-x86_64"
 #: Emulated code is about 20 times slower.
 _TIMEOUT_S = 900
@@ -27,8 +42,8 @@ _MAKE_DISK = """
     mount -t overlay overlay -o lowerdir=$LOWERS,upperdir=disk,workdir=work root
     [ -z "$MIRROR" ] || { mkdir -p root/srv/apt; mount --bind "$MIRROR" root/srv/apt; }
     systemctl --quiet --root=root enable systemd-networkd
-    cp root/boot/vmlinuz-* kernel
-    cp root/boot/initrd.img-* initrd
+    chroot root grub-mkimage --format=i386-pc --prefix=/ --config=/boot/lab.cfg biosdisk ext2 linux boot > grub.img
+    truncate --size=16G data.img
     mke2fs -q -F -t ext4 -d root disk.new 16G
     mv disk.new disk.ext4
 """
@@ -47,12 +62,26 @@ class VirtualHost(Host):
 
     virtual = True
 
-    def create(self, number: int, image: Image, authorized_key: str, memory: str | None, suppress_sync: bool) -> None:
-        """Create the host, and also configure what systemd-nspawn would set up from outside."""
-        super().create(number, image, authorized_key, memory, suppress_sync)
-        network = f"[Match]\nType=ether\n[Network]\nAddress={self.address.ip}/24\nGateway={self.address.gateway}\n"
-        self.write("etc/systemd/network/lab.network", network)
+    def configure(self, user_data: str | None) -> None:
+        """Configure what systemd-nspawn would set up from outside. With ``user_data``, cloud-init sets the network up."""
+        linux = f"linux (hd0)/vmlinuz root=/dev/vda console=ttyS0 {_FOR_SPEED}"
+        self.write("boot/lab.cfg", f"{linux}\ninitrd (hd0)/initrd.img\nboot\n")
         self.write("etc/fstab", "/dev/vda / ext4 defaults 0 1\n")
+        address = self.address
+        if user_data is None:
+            network = f"[Match]\nType=ether\n[Network]\nAddress={address.ip}/24\nGateway={address.gateway}\n"
+            self.write("etc/systemd/network/lab.network", network)
+            return
+        link = {
+            "match": {"name": "en*"},
+            "addresses": [f"{address.ip}/24", f"{address.ipv6}/64"],
+            "routes": [{"to": "0.0.0.0/0", "via": address.gateway}, {"to": "::/0", "via": f"{IPV6_PREFIX}1"}],
+        }
+        self.write("etc/cloud/cloud.cfg.d/90_dpkg.cfg", _CLOUD_INIT)  # in place of the package's list of sources
+        seed = "var/lib/cloud/seed/nocloud"
+        self.write(f"{seed}/meta-data", json.dumps({"instance-id": self.name, "local-hostname": self.name}))
+        self.write(f"{seed}/network-config", json.dumps({"version": 2, "ethernets": {"lab": link}}))
+        self.write(f"{seed}/user-data", user_data)
 
     def power_on(self, timeout_s: float = _TIMEOUT_S) -> None:
         """Boot; returns when the host answers by ssh, which may be before its services do."""
@@ -68,14 +97,14 @@ class VirtualHost(Host):
             _QEMU, "-nodefaults", "-display", "none", "-serial", "stdio", "-accel", "tcg",
             "-smp", "1",  # two emulated CPUs spin for each other whenever the machine is busy
             "-cpu", "Nehalem",  # x86-64-v2, which NumPy needs; wider vectors are slow to emulate
-            "-m", self.spec["memory"] or "4G", "-device", "virtio-rng", "-drive", "file=disk.ext4,format=raw,if=virtio",
+            "-m", self.spec["memory"] or "4G", "-device", "virtio-rng", "-kernel", "grub.img",
+            "-drive", "file=disk.ext4,format=raw,if=virtio", "-drive", "file=data.img,format=raw,if=virtio",
             "-netdev", f"tap,id=lab,ifname={self.address.port},script=no,downscript=no",
             "-device", f"virtio-net-pci,netdev=lab,romfile=,mac=52:54:00:00:00:{self.number:02x}",
-            "-kernel", "kernel", "-initrd", "initrd", "-append", f"root=/dev/vda console=ttyS0 {_FOR_SPEED}",
         ]  # fmt: skip
         with (self.home / "console.log").open("ab") as console:
             child = subprocess.Popen(
-                self._on_network(*qemu),
+                self._in_cgroup('exec "$@"', self._on_network(*qemu)),
                 cwd=self.home,
                 stdin=subprocess.DEVNULL,
                 stdout=console,

@@ -210,6 +210,12 @@ DEVIATIONS = [
         "Its one emulated server has no CPU time for more, and a failover would move the measured endpoint off that server.",
         twin="story-three-servers",
     ),
+    Deviation(
+        "story:untailored",
+        (MANY_CORES,),
+        "Nothing on its emulated server is set for our services, and that server has one core.",
+        twin="story-three-servers",
+    ),
 ]
 
 

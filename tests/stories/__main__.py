@@ -26,6 +26,7 @@ from tests.stories import (
     three_servers,
     transfer,
     typed,
+    untailored,
 )
 from tests.stories.cluster import say
 from tests.stories.steps import Steps
@@ -56,13 +57,14 @@ STORIES: dict[str, dict[str, Callable[..., None]]] = {
         deploy,
         interruptions,
         real_kernel,
+        untailored,
     )
 }
 PARTS = {name: run for parts in STORIES.values() for name, run in parts.items()}
 #: The part that each step belongs to.
 STEPS = {step: name for name, run in PARTS.items() if isinstance(run, Steps) for step in run.by_name}
 #: In no shard: they take longer than CI may.
-BY_HAND = {real_kernel.NAME}
+BY_HAND = {real_kernel.NAME, untailored.NAME}
 
 
 def choose(names: Sequence[str]) -> dict[str, list[str]]:

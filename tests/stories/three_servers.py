@@ -53,6 +53,7 @@ class Operator:
         self._log = cluster.home / "ansible.log"
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith(("ANSIBLE_", "AWS_"))} | {
             "HOME": str(self.home),
+            "BASH_ENV": str(self.home / ".profile"),
             "LAB_NAME": f"stories-{cluster.home.name}",
             "ANSIBLE_SSH_COMMON_ARGS": ssh["ansible_ssh_common_args"],
             "ANSIBLE_PRIVATE_KEY_FILE": ssh["ansible_ssh_private_key_file"],
@@ -89,11 +90,16 @@ def initialized(name, more_answers, also=""):
     """Bare servers, and the first operator's inventory for them."""
     with Cluster(name, {"object_store": {"store": {}}}) as cluster, tempfile.TemporaryDirectory() as sockets:
         cluster.make_hosts("store", *SERVERS, also=f"{MORE_PACKAGES},{also}")
-        cluster.variables |= {"mesh_network": "", "object_store_listen_address": "0.0.0.0"}
-        cluster.play_once("molecule/object_store/converge.yml")  # stands for a provider's S3
+        start_store(cluster)
         first, second = (Operator(cluster, operator, sockets) for operator in ("first", "second"))
         write_inventory(cluster, first, more_answers(cluster))
         yield cluster, first, second
+
+
+def start_store(cluster):
+    """The host store stands for a provider's S3."""
+    cluster.variables |= {"mesh_network": "", "object_store_listen_address": "0.0.0.0"}
+    cluster.play_once("molecule/object_store/converge.yml")
 
 
 @contextmanager

@@ -40,6 +40,7 @@ NOT_RUN = {
     "docker build --tag neon-local .": "as make image",
     "make mutations": "it rewrites tests/simulation/mutations.md; the shard `simulation` finds the same planted bugs",
     "make stories STORIES=real-kernel": "it takes longer than CI may",
+    "make stories STORIES=untailored": "it takes longer than CI may",
     "make release-gate": "it takes longer than CI may; test_gate.py runs its code on a small repository",
     "make release-gate PARTS=aging": "as make release-gate",
     "make release-gate LIST=yes": "as make release-gate",

@@ -340,7 +340,7 @@ SHARDS = {
     "deployment": _stories(
         f"{_DEPLOYMENT} docs/start/three-servers.md docs/operate/one-address.md",
         "typed three_servers failover one_address drivers/ deploy.py interruptions host_state real_kernel client __ steps"
-        " layouts endpoint",
+        " layouts endpoint untailored",
         "typed three-servers two-operators runbooks-first-cluster one-address"
         " interrupted-deploy interrupted-removal interrupted-restarts",
     ),
