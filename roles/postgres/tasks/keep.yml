@@ -14,5 +14,5 @@
     version: "{{ item }}"
     state: saved
   loop: "{{ postgres_kept_builds | neon_list | unique }}"
-  when: item not in __postgres_host.kept
+  when: item not in __postgres_host.kept or __postgres_jit | default({}) is changed
   register: __postgres_kept

@@ -6,6 +6,10 @@
   ansible.builtin.import_tasks: build.yml
   tags: [always]
 
+- name: Install the JIT compiler of this build
+  ansible.builtin.import_tasks: jit.yml
+  tags: [postgres, postgres_install]
+
 - name: Hold and save the package of this build
   ansible.builtin.import_tasks: keep.yml
   when: postgres_installed is defined # not in check mode on a bare host

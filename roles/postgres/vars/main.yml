@@ -5,6 +5,7 @@ __postgres_servers: "{{ __postgres_majors | map('regex_replace', '^', 'postgresq
 __postgres_needed: >-
   {{ __postgres_servers + __postgres_servers | product(postgres_extensions | neon_list) | map('join', '-') | list
      + neon_extensions | default([]) | neon_list | neon_extension_packages(__postgres_majors) + (['locales'] if postgres_locales else []) }}
+__postgres_not_offered: No package matching|no available installation candidate
 # The probe has no authentication, so it gets a network of its own. RemoveIPC would also hit other processes of its user.
 __postgres_probe_unit: |
   {{ cluster_sandbox }}
