@@ -191,14 +191,14 @@ def _finish_mirror(scratch: Path) -> None:
     shutil.rmtree(f"{scratch}.upper")
     shutil.rmtree(scratch / "partial", ignore_errors=True)
     (scratch / "lock").unlink(missing_ok=True)
-    (scratch / "Packages").write_text("".join(_index_entry(deb) for deb in sorted(scratch.glob("*.deb"))))
+    (scratch / "Packages").write_text("".join(index_entry(deb) for deb in sorted(scratch.glob("*.deb"))))
 
 
-def _index_entry(deb: Path) -> str:
+def index_entry(deb: Path, directory: str = ".") -> str:
     """Return a package's stanza for an apt repository's Packages file."""
     fields = sh("dpkg-deb", "--field", deb).stdout.rstrip("\n")
     checksum = hashlib.sha256(deb.read_bytes()).hexdigest()
-    return f"{fields}\nFilename: ./{deb.name}\nSize: {deb.stat().st_size}\nSHA256: {checksum}\n\n"
+    return f"{fields}\nFilename: {directory}/{deb.name}\nSize: {deb.stat().st_size}\nSHA256: {checksum}\n\n"
 
 
 def _lists_digest(lists: Path) -> str:

@@ -176,8 +176,8 @@ DEVIATIONS = [
     ),
     Deviation(
         "story:majors",
-        (*_SERVERS_AND_ENDPOINT, MESH),
-        "It runs every service on one host, with other builds of Postgres, which are made for Debian 12.",
+        (*_NETWORK, MANY_CORES, *_ENDPOINT),
+        "It runs every service on one host, and its subject is the packages.",
         twin=f"story-from-0.7.0 {_UPGRADE_IN_PRODUCTION}",
     ),
     Deviation(

@@ -1,45 +1,30 @@
-"""A signed apt repository with PGDG's layout and package names, served on a lab host's loopback interface.
-
-Its servers are conda-forge's builds, which run on Debian 12. Postgres 15 is among them, because pg_upgrade may refuse a target
-from an earlier round of minor releases than Debian's. The extension ``sample`` is empty.
-"""
+"""A signed apt repository with PGDG's layout, which holds Debian's packages of the newest Postgres, rebuilt for Debian 13."""
 
 import email.utils
 import hashlib
 import shutil
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
-from debian_images.shell import built_once, sh
-from tests.harness.majors import install_from_conda
-from tests.stories.cluster import REPOSITORY, Cluster
+from debian_images.images import index_entry
+from debian_images.shell import sh
+from tests.stories.cluster import Cluster
+from tests.support import rebuilt_packages
 
 _PORT = "8017"
-URL = f"http://127.0.0.1:{_PORT}"
-_PREFIX = "usr/lib/postgresql"
-_SUITE = "bookworm-pgdg"
+_SUITE = f"{rebuilt_packages.SUITE}-pgdg"
 _SERVED = "/srv/pgdg"
 
 
-def _server(major: int) -> Path:
-    target = REPOSITORY / f".cache/pgdg/{major}"
-    with built_once(target) as scratch:
-        if scratch:
-            install_from_conda(scratch, [f"postgresql={major}"], "--relocate-prefix", f"/{_PREFIX}/{major}")
-    return target
-
-
 class AptRepository:
-    """It offers one build of each major at a time, which the host prefers to Debian's."""
+    """It offers one build of the server at a time. ``root`` is the directory to serve, and ``key`` the public key."""
 
-    def __init__(self, cluster: Cluster, host: str) -> None:
-        self._cluster, self._host = cluster, host
-        self._root = cluster.home / "pgdg"
-        self._entries: dict[str, str] = {}
-        self._keys = cluster.home / "gpg"
-        self._architecture = sh("dpkg", "--print-architecture").stdout.strip()
+    def __init__(self, directory: Path) -> None:
+        self.root, self._keys = directory / "pgdg", directory / "gpg"
+        self._packages = rebuilt_packages.packages()
+        self._keys.mkdir(mode=0o700)
+        self._gpg("--quick-generate-key", "Lab repository", "ed25519", "sign")
+        self.key = self._gpg("--armor", "--export")
 
     def _gpg(self, *arguments: object) -> str:
         try:
@@ -47,66 +32,55 @@ class AptRepository:
         finally:
             sh("gpgconf", "--homedir", self._keys, "--kill", "gpg-agent")
 
-    def serve(self) -> str:
-        """Start the web server; the public key."""
-        self._keys.mkdir(mode=0o700)
-        self._gpg("--quick-generate-key", "Lab repository", "ed25519", "sign")
-        server = ["python3", "-m", "http.server", "--bind", "127.0.0.1", "--directory", _SERVED, _PORT]
-        listens = f"ExecStartPost=/bin/sh -c 'until ss -Hltn sport = {_PORT} | grep -q .; do sleep 0.1; done'"
-        self._cluster.lab("exec", self._host, "--", "systemd-run", "--quiet", "--property", listens, *server)
-        pin = "Package: *\nPin: origin 127.0.0.1\nPin-Priority: 600"
-        self._cluster.lab("exec", self._host, "--", "sh", "-c", f"echo '{pin}' > /etc/apt/preferences.d/pgdg")
-        return self._gpg("--armor", "--export")
-
-    @contextmanager
-    def _package(self, name: str, version: str, depends: str) -> Iterator[Path]:
-        """Pack what the block puts into the directory."""
-        with tempfile.TemporaryDirectory(dir=self._cluster.home) as scratch:
-            tree = Path(scratch, "tree")
-            (tree / "DEBIAN").mkdir(parents=True)
-            (tree / "DEBIAN/control").write_text(
-                f"Package: {name}\nVersion: {version}\nArchitecture: {self._architecture}\nDepends: {depends}\n"
-                "Maintainer: Lab <lab@db.test>\nDescription: stand-in for a package of PGDG\n"
-            )
-            yield tree
-            sh("dpkg-deb", "--root-owner-group", "-Znone", "--build", tree, self._root / "pool")
-
-    def publish(self, major: int, revision: int, without: tuple[str, ...] = ()) -> str:
-        """Offer a build, which lacks the files of these names; its version."""
-        server, name, prefix = _server(major), f"postgresql-{major}", f"{_PREFIX}/{major}"
-        version = f"{sh(server / 'bin/postgres', '--version').stdout.split()[-1]}-{revision}.pgdg12+1"
-        (self._root / "pool").mkdir(parents=True)
-        with self._package(name, version, "postgresql-common") as tree:
-            unneeded = shutil.ignore_patterns("include", "terminfo", "man", "doc", "conda-meta", "*.a", *without)
-            shutil.copytree(server, tree / prefix, symlinks=True, ignore=unneeded)
-        with self._package(f"postgresql-server-dev-{major}", version, name) as tree:
-            shutil.copytree(server / "include", tree / prefix / "include", symlinks=True)
-        with self._package(f"{name}-sample", version, name) as tree:
-            (tree / prefix / "share/extension").mkdir(parents=True)
-            (tree / prefix / "share/extension/sample.control").write_text("default_version = '1'\n")
+    def publish(self, revision: int = 1, without: str = "") -> str:
+        """Offer a revision of the build, which lacks the file of that name, and return its version."""
+        shutil.rmtree(self.root, ignore_errors=True)
+        shutil.copytree(self._packages, self.root / "pool")
+        (server,) = self.root.glob(f"pool/postgresql-{rebuilt_packages.MAJOR}_*.deb")
+        built = server.name.split("_")[1]
+        version = f"{built.rpartition('+')[0]}+{revision}"
+        for package in list(self.root.glob(f"pool/*_{built}_*.deb")) if version != built else ():
+            _repack(package, built, version, without)
         self._write_index()
-        archive = Path(shutil.make_archive(str(self._root), "tar", self._root))
-        with archive.open("rb") as content:
-            self._cluster.lab("exec", self._host, "--", "sh", "-ec", f"mkdir -p {_SERVED}; tar -xC {_SERVED}", stdin=content)
-        archive.unlink()
-        shutil.rmtree(self._root)
         return version
 
     def _write_index(self) -> None:
-        suite = self._root / "dists" / _SUITE
-        index = suite / f"main/binary-{self._architecture}/Packages"
+        suite, architecture = self.root / "dists" / _SUITE, sh("dpkg", "--print-architecture").stdout.strip()
+        index = suite / f"main/binary-{architecture}/Packages"
         index.parent.mkdir(parents=True)
-        for package in sorted(self._root.glob("pool/*.deb")):
-            place = f"Filename: pool/{package.name}\nSize: {package.stat().st_size}\nSHA256: {_sha256(package)}\n"
-            self._entries[package.name.partition("_")[0]] = sh("dpkg-deb", "--field", package).stdout + place
-        index.write_text("\n".join(self._entries.values()))
+        index.write_text("".join(index_entry(package, "pool") for package in sorted(self.root.glob("pool/*.deb"))))
         (suite / "Release").write_text(
-            f"Suite: {_SUITE}\nCodename: {_SUITE}\nComponents: main\nArchitectures: {self._architecture}\n"
+            f"Suite: {_SUITE}\nCodename: {_SUITE}\nComponents: main\nArchitectures: {architecture}\n"
             f"Date: {email.utils.formatdate(usegmt=True)}\n"
-            f"SHA256:\n {_sha256(index)} {index.stat().st_size} {index.relative_to(suite)}\n"
+            f"SHA256:\n {hashlib.sha256(index.read_bytes()).hexdigest()} {index.stat().st_size} {index.relative_to(suite)}\n"
         )
         self._gpg("--output", suite / "InRelease", "--clearsign", suite / "Release")
 
+    def upload(self, cluster: Cluster, host: str) -> None:
+        """Copy what is published to the host that serves it."""
+        archive = Path(shutil.make_archive(str(self.root), "tar", self.root))
+        with archive.open("rb") as content:
+            replace = f"rm -rf {_SERVED}; mkdir {_SERVED}; tar -xC {_SERVED}"
+            cluster.lab("exec", host, "--", "sh", "-ec", replace, stdin=content)
+        archive.unlink()
 
-def _sha256(path: Path) -> str:
-    return hashlib.sha256(path.read_bytes()).hexdigest()
+    def serve(self, cluster: Cluster, host: str) -> str:
+        """Start a web server on a lab host with what is published, and return its URL."""
+        self.upload(cluster, host)
+        server = ["python3", "-m", "http.server", "--directory", _SERVED, _PORT]
+        listens = f"ExecStartPost=/bin/sh -c 'until ss -Hltn sport = {_PORT} | grep -q .; do sleep 0.1; done'"
+        cluster.lab("exec", host, "--", "systemd-run", "--quiet", "--property", listens, *server)
+        return f"http://{cluster.address(host)}:{_PORT}"
+
+
+def _repack(package: Path, old: str, new: str, without: str) -> None:
+    """Replace a package by one of another version. The binaries stay the same."""
+    with tempfile.TemporaryDirectory() as scratch:
+        tree = Path(scratch, "tree")
+        sh("dpkg-deb", "--raw-extract", package, tree)
+        control = tree / "DEBIAN/control"
+        control.write_text(control.read_text().replace(old, new))
+        for path in list(tree.rglob(without)) if without else ():
+            path.unlink()
+        sh("dpkg-deb", "-Znone", "--build", tree, package.parent)
+    package.unlink()

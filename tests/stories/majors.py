@@ -1,30 +1,87 @@
-"""A server gets Postgres 15 and 17 from an apt repository, a project is upgraded, and a broken build of 17 is refused."""
+"""Postgres from an apt repository that stands in for PGDG, with Debian's real packages.
+
+In ``newest-major``, the production inventory of init.yml gets the major that it proposes. In ``majors``, a server with Debian's
+Postgres adds that major, a project is upgraded, and a broken build is refused.
+"""
 
 import json
 import re
+import shlex
 
-from tests.stories import apt_repository
+from tests.harness.manual import documented
+from tests.stories import three_servers
+from tests.stories.apt_repository import AptRepository
 from tests.stories.cluster import Cluster, Failed, say
+from tests.stories.layouts import SERVERS
+from tests.stories.outside import edit
+from tests.support.rebuilt_packages import MAJOR as NEW
 
-NAME = "majors"
+_OLD = 17
 _PROJECTS = ("site.yml", "--tags", "projects")
 _UPDATE = "playbooks/update_postgres.yml"
+#: What the new server takes from Debian, and Debian's own does not.
+_DEPENDENCIES = "liburing2"
+_PGDG_KEY = "/usr/share/postgresql-common/pgdg/apt.postgresql.org.asc"
 _STATE = """
     SELECT current_setting('server_version_num')::int / 10000, (SELECT sum(id)::int FROM orders WHERE id <= 100),
-           (SELECT count(*) FROM pg_available_extensions WHERE name = 'sample'), 'a' < 'B' COLLATE "en_US.utf8"
+           (SELECT vector_dims(embedding) FROM orders WHERE id = 1), 'a' < 'B' COLLATE "en_US.utf8", pg_jit_available()
+"""
+#: Costly enough for Postgres to compile it.
+_COMPILED = """
+    SELECT sum(number % 7)::int FROM generate_series(1, 7) number
+    WHERE number > 0 OR number > (SELECT count(*) FROM generate_series(1, 100000000))
 """
 
 
-def run() -> None:
-    with Cluster(NAME, {}) as cluster:
-        cluster.make_hosts("one", also="locales")
+def start_with_the_newest_major() -> None:
+    def answers(cluster: Cluster) -> dict[str, str]:
+        return {"Postgres major": ""} | three_servers.production_answers(cluster)
+
+    with three_servers.initialized("newest-major", answers, also=_DEPENDENCIES) as (cluster, operator, _):
+        repository = AptRepository(cluster.home)
+        version = repository.publish()
+        edit(operator, {"https://apt.postgresql.org/pub/repos/apt": repository.serve(cluster, "store")})
+        for server in SERVERS:  # only PGDG can sign with its key, so ours takes the place of the file that Debian installs
+            divert = f"dpkg-divert --no-rename {_PGDG_KEY}; mkdir -p $(dirname {_PGDG_KEY})"
+            on_host(cluster, server, f"{divert}; echo {shlex.quote(repository.key)} > {_PGDG_KEY}")
+        three_servers.deploy(cluster, operator)
+        three_servers.expect_production(cluster)
+        if (found := cluster.ask("SELECT version()"))[0][0].partition(")")[0].split()[-1] != version:
+            raise Failed(f"expected Postgres {version}, but found {found}")
+        say(found[0][0])
+        plan = json.dumps(cluster.ask(f"EXPLAIN ANALYZE {_COMPILED}"))
+        if "JIT:" not in plan or cluster.ask(_COMPILED) != [[21]]:
+            raise Failed(f"a costly statement is not compiled, or has a wrong result: {plan}")
+        for server in SERVERS:
+            expect_on_host(cluster, server, f"head -1 {_PGDG_KEY}.distrib", "-----BEGIN PGP PUBLIC KEY BLOCK-----")
+            expect_on_host(cluster, server, "ls /usr/lib/postgresql; apt-mark showhold", f"{NEW} postgresql-{NEW}")
+            expect_on_host(cluster, server, "pg_lsclusters --no-header", "")
+        if changes(operator.run(documented("ansible-playbook neon_services.cluster.site -i inventory"))):
+            raise Failed("a second run has changed something")
+
+
+def add_a_major() -> None:
+    with Cluster("majors", {}) as cluster:
+        cluster.make_hosts("one", also=f"postgresql-{_OLD}-pgvector,{_DEPENDENCIES}")
         write_inventory(cluster)
-        repository = apt_repository.AptRepository(cluster, "one")
+        repository = AptRepository(cluster.home)
         deploy(cluster, repository)
         with cluster.serving():
             upgrade(cluster)
             update(cluster, repository)
         keep_majors(cluster)
+
+
+PARTS = {"majors": add_a_major, "newest-major": start_with_the_newest_major}
+
+
+def on_host(cluster: Cluster, host: str, script: str) -> str:
+    return cluster.lab("exec", host, "--", "sh", "-ec", script)
+
+
+def expect_on_host(cluster: Cluster, host: str, script: str, words: str) -> None:
+    if (said := on_host(cluster, host, script)).split() != words.split():
+        raise Failed(f"on {host}, {script} says {said!r}, and not {words!r}")
 
 
 def write_inventory(cluster: Cluster) -> None:
@@ -39,54 +96,61 @@ def write_inventory(cluster: Cluster) -> None:
         "neon_machine": "one",
         "mesh_network": "",
         "remote_storage_local_path": "/var/lib/neon/objects",
+        "postgres_versions": [_OLD, NEW],
+        "neon_extensions": ["vector"],
         "postgres_locales": ["en_US.UTF-8"],
-        "neon_projects": [{"name": "shop", "pg_version": 15, "branches": [{"name": "rehearsal", "pg_version": 17}]}],
+        "neon_projects": [{"name": "shop", "pg_version": _OLD, "branches": [{"name": "rehearsal", "pg_version": NEW}]}],
     }
 
 
-def deploy(cluster: Cluster, repository: apt_repository.AptRepository) -> None:
-    cluster.variables |= {
-        "postgres_versions": [15, 17],
-        "postgres_extensions": ["sample"],
-        "postgres_repository_url": apt_repository.URL,
-        "postgres_repository_key": repository.serve(),
-    }
-    repository.publish(15, 1)
-    repository.publish(17, 1)
+def deploy(cluster: Cluster, repository: AptRepository) -> None:
+    repository.publish()
+    cluster.variables["postgres_repository_url"] = repository.serve(cluster, "one")
+    say("PGDG's key has not signed this repository")
+    cluster.play_once("site.yml", fails_with="apt cache")
+    cluster.variables["postgres_repository_key"] = repository.key
     cluster.play_once("site.yml")
-    cluster.ask("CREATE TABLE orders (id serial PRIMARY KEY); INSERT INTO orders SELECT FROM generate_series(1, 100)")
+    cluster.ask("CREATE EXTENSION vector; CREATE TABLE orders (id serial PRIMARY KEY, embedding vector DEFAULT '[1, 2, 3]')")
+    cluster.ask("INSERT INTO orders SELECT FROM generate_series(1, 100)")
 
 
 def upgrade(cluster: Cluster) -> None:
-    cluster.variables["neon_projects"][0] |= {"pg_version": 17, "upgrade": True}
+    cluster.variables["neon_projects"][0] |= {"pg_version": NEW, "upgrade": True}
     if changes(cluster.play_once(*_PROJECTS, "--check")) != 1:
         raise Failed("a dry run does not report exactly the upgrade")
-    expect(cluster, 15)
+    expect(cluster, _OLD)
     connection = cluster.connection.read_text()
     cluster.play_once(*_PROJECTS)
-    expect(cluster, 17)
+    expect(cluster, NEW)
     if cluster.connection.read_text() != connection:
         raise Failed("the upgrade has changed the connection string")
     cluster.ask("INSERT INTO orders DEFAULT VALUES RETURNING id")  # a sequence that was reset would violate the key
 
 
-def update(cluster: Cluster, repository: apt_repository.AptRepository) -> None:
-    broken = repository.publish(17, 2, without=("plpgsql.so",))
-    said = cluster.play_once(_UPDATE, "-e", f"postgres_update_to={broken}", fails_with="The host was rolled back to 17.")
-    if "No compute starts on this build of Postgres 17" not in said:
+def update(cluster: Cluster, repository: AptRepository) -> None:
+    broken = repository.publish(2, without="plpgsql.so")
+    repository.upload(cluster, "one")
+    said = cluster.play_once(_UPDATE, "-e", f"postgres_update_to={broken}", fails_with=f"The host was rolled back to {NEW}.")
+    if f"No compute starts on this build of Postgres {NEW}" not in said:
         raise Failed("the start probe has not refused the broken build")
-    good = repository.publish(17, 3)
+    good = repository.publish(3)
+    repository.upload(cluster, "one")
+    say("a held server whose JIT package the repository has dropped")
+    on_host(cluster, "one", f"dpkg --remove postgresql-{NEW}-jit")
+    if "has no JIT" not in cluster.play_once("site.yml", "--tags", "postgres"):
+        raise Failed("the run has not warned of the missing JIT")
     cluster.play_once(_UPDATE)
-    if good not in cluster.lab("exec", "one", "--", "dpkg-query", "--show", "postgresql-17"):
-        raise Failed(f"{good} is not installed")
-    expect(cluster, 17)
+    cluster.play_once("site.yml")
+    packages = f"libpq5 postgresql-{NEW} postgresql-client-{NEW} postgresql-{NEW}-jit"
+    expect_on_host(cluster, "one", f"dpkg-query --show --showformat='${{Version}}\\n' {packages} | sort -u", good)
+    expect(cluster, NEW)
 
 
 def keep_majors(cluster: Cluster) -> None:
     if changes(cluster.play_once("site.yml")):
         raise Failed("a second run has changed something")
-    say("the project's history still needs Postgres 15")
-    said = cluster.play_once("site.yml", "-e", "postgres_versions=17", fails_with="Postgres 15 is in use by")
+    say(f"the project's history still needs Postgres {_OLD}")
+    said = cluster.play_once("site.yml", "-e", f"postgres_versions={NEW}", fails_with=f"Postgres {_OLD} is in use by")
     if "in use by shop." not in " ".join(said.split()):
         raise Failed("the refusal does not name the project")
 
@@ -96,5 +160,5 @@ def changes(output: str) -> int:
 
 
 def expect(cluster: Cluster, major: int) -> None:
-    if (found := cluster.ask(_STATE)) != [[major, 5050, 1, True]]:
-        raise Failed(f"expected Postgres {major} with the orders, the extension and the locale, but found {found}")
+    if (found := cluster.ask(_STATE)) != [[major, 5050, 3, True, True]]:
+        raise Failed(f"expected Postgres {major} with the orders, the extension, the locale and JIT, but found {found}")

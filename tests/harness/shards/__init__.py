@@ -347,8 +347,8 @@ SHARDS = {
     "upgrades": _stories(
         "roles/neon_services/ roles/postgres/ playbooks/update_postgres.yml */neon_artifact */neon_libraries */neon_install"
         " */neon_service */neon_sources tests/releases.py docs/operate/upgrade",
-        "released upgrade postgres pgbench sessions majors debian",
-        "from-0.7.0 from-0.1.0 from-0.6.0 sessions majors debian",
+        "released upgrade postgres pgbench sessions majors apt_repository debian",
+        "from-0.7.0 from-0.1.0 from-0.6.0 sessions majors newest-major debian",
     ),
     "disasters": _stories(
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"
