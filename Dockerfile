@@ -2,12 +2,24 @@
 ARG BASE=docker.io/library/debian:trixie-slim
 
 FROM $BASE AS server
+# Debian 13 has Postgres 17. Another major comes from PGDG's repository or a mirror, whose key is needed only if it is not PGDG's.
+ARG MAJOR=17
+ARG PGDG_URL=https://apt.postgresql.org/pub/repos/apt
+ARG PGDG_KEY=
+ENV PG_MAJOR=$MAJOR
 # initdb refuses a user without a name, and libnss-unknown gives one to any user ID. No user can be added after it.
 RUN groupadd --system --gid 999 postgres && useradd --system --uid 999 --gid 999 --home-dir /var/lib/postgresql postgres \
  && mkdir -p /etc/postgresql-common && echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.conf \
- && apt-get update \
- && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-      postgresql-17 postgresql-17-pgvector pgbouncer python3 locales ca-certificates tini \
+ && export DEBIAN_FRONTEND=noninteractive && apt-get update \
+ && if [ "$PG_MAJOR" != 17 ]; then \
+      apt-get install --yes --no-install-recommends postgresql-common ca-certificates \
+      && key=/usr/share/postgresql-common/pgdg/apt.postgresql.org.asc \
+      && if [ -n "$PGDG_KEY" ]; then key=/etc/apt/keyrings/postgres.asc && printf '%s\n' "$PGDG_KEY" >$key; fi \
+      && echo "deb [signed-by=$key] $PGDG_URL trixie-pgdg main" >/etc/apt/sources.list.d/postgres.list \
+      && apt-get update --error-on=any; \
+    fi \
+ && apt-get install --yes --no-install-recommends postgresql-$PG_MAJOR postgresql-$PG_MAJOR-pgvector \
+      $([ "$PG_MAJOR" -lt 18 ] || echo postgresql-$PG_MAJOR-jit) pgbouncer python3 locales ca-certificates tini \
  && apt-get install --yes libnss-unknown \
  && echo 'en_US.UTF-8 UTF-8' >/etc/locale.gen && locale-gen \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* /var/cache/debconf/*-old /etc/ssl/private/ssl-cert-snakeoil.key \
@@ -18,7 +30,7 @@ FROM server AS build
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
       python3-venv gcc libc6-dev make libpq-dev libssl-dev libkrb5-dev \
- && cd /tmp && apt-get download postgresql-server-dev-17 && dpkg --extract postgresql-server-dev-17*.deb /
+ && cd /tmp && apt-get download postgresql-server-dev-$PG_MAJOR && dpkg --extract postgresql-server-dev-*.deb /
 WORKDIR /source
 COPY pyproject.toml requirements.lock ./
 # The secret is optional: it holds the certificate authorities of a package mirror.
@@ -31,7 +43,7 @@ RUN --mount=type=secret,id=authorities \
 COPY neon_native neon_native
 COPY postgres_ext postgres_ext
 RUN make --silent --jobs="$(nproc)" -C neon_native OUT=/opt/neon/libraries/native \
- && make --silent --jobs="$(nproc)" -C postgres_ext OUT=/opt/neon/libraries/pg17 PG_CONFIG=/usr/lib/postgresql/17/bin/pg_config
+ && make --silent --jobs="$(nproc)" -C postgres_ext OUT=/opt/neon/libraries/pg$PG_MAJOR PG_CONFIG=/usr/lib/postgresql/$PG_MAJOR/bin/pg_config
 COPY neon_services neon_services
 # Of botocore's several hundred descriptions of services, only those that S3 and its credentials need stay.
 RUN /opt/neon/bin/pip install --no-cache-dir --no-deps --no-build-isolation . \
@@ -48,10 +60,10 @@ COPY tools/container-entrypoint /usr/local/bin/
 RUN mkdir /docker-entrypoint-initdb.d && mkdir -m 777 /etc/neon-local \
  && ln -s /var/lib/postgresql/data/neon/pgpass /etc/neon-local/pgpass
 # With PGHOST and PGPASSFILE, psql and pg_isready work in the container without further arguments.
-ENV PATH=/opt/neon/bin:/usr/lib/postgresql/17/bin:/usr/local/bin:/usr/sbin:/usr/bin NEON_LIB_DIR=/opt/neon/libraries \
-    LANG=en_US.utf8 PG_MAJOR=17 PGDATA=/var/lib/postgresql/data PGHOST=127.0.0.1 PGPASSFILE=/etc/neon-local/pgpass
+ENV PATH=/opt/neon/bin:/usr/lib/postgresql/$PG_MAJOR/bin:/usr/local/bin:/usr/sbin:/usr/bin NEON_LIB_DIR=/opt/neon/libraries \
+    LANG=en_US.utf8 PGDATA=/var/lib/postgresql/data PGHOST=127.0.0.1 PGPASSFILE=/etc/neon-local/pgpass
 # The first start then needs no initdb. Each project still gets a system identifier and a nonce of its own.
-RUN python -m neon_services.pageserver.tenants.bootstrap /usr/lib/postgresql/17/bin 17
+RUN python -m neon_services.pageserver.tenants.bootstrap /usr/lib/postgresql/$PG_MAJOR/bin $PG_MAJOR
 EXPOSE 5432 4480
 HEALTHCHECK --interval=2s --timeout=10s --start-period=120s CMD ["pg_isready", "--quiet"]
 # The kernel drops a signal to the first process until that has a handler, which takes Python a moment.

@@ -11,7 +11,7 @@ local: ## Run the whole system as plain processes, without root or hosts, until 
 	@python -m neon_services.local $(if $(DATA),--data "$(DATA)") $(if $(CACHE_LIMIT_MB),--cache-limit-mb "$(CACHE_LIMIT_MB)") \
 	  $(addprefix --extension=,$(EXTENSIONS))
 
-image: ## Build the container image neon-local with Docker or podman (BASE=mmdebstrap: without a registry)
+image: ## Build the container image neon-local with Docker or podman (MAJOR=18: another Postgres than 17; BASE=mmdebstrap: without a registry)
 	@tools/build-image $(or $(IMAGE),neon-local) $(BASE)
 
 cluster: lab ## Create a cluster of 7 hosts on this machine, and verify it with SQL

@@ -7,12 +7,18 @@ import os
 import resource
 import subprocess
 import sys
+import tempfile
+import threading
 import zlib
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 from tests.clients import __main__ as clients
-from tests.container import EARLIER_IMAGES
+from tests.container import EARLIER_IMAGES, NEWEST_IMAGE
 from tests.harness.manual import REPOSITORY, documented
 from tests.releases import released_tree
+from tests.stories.apt_repository import AptRepository
 
 _STORE = REPOSITORY / ".cache/containers"
 _RUN = f"/run/neon-containers-{zlib.crc32(bytes(REPOSITORY)):x}"  # it must be short, and empty after a reboot
@@ -38,6 +44,18 @@ def _configure_podman():
         os.environ[variable] = str(_STORE / variable)
 
 
+def _build_newest():
+    with tempfile.TemporaryDirectory() as scratch:
+        repository, key = AptRepository(Path(scratch)), Path(scratch, "key.asc")
+        repository.publish()
+        key.write_text(repository.key)
+        with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=repository.root)) as server:
+            threading.Thread(target=server.serve_forever, daemon=True).start()
+            options = f"BASE=mmdebstrap IMAGE={NEWEST_IMAGE} PGDG_URL=http://127.0.0.1:{server.server_port} PGDG_KEY={key}"
+            subprocess.run(f"ENGINE=podman {documented('make image MAJOR=')} {options}", shell=True, cwd=REPOSITORY, check=True)
+            server.shutdown()
+
+
 def main(arguments):
     if not arguments or arguments[0].startswith("-"):
         print(__doc__)
@@ -45,6 +63,7 @@ def main(arguments):
     subprocess.run([REPOSITORY / "tools/install-packages", "container"], check=True)
     _configure_podman()
     subprocess.run(f"ENGINE=podman {documented('make image BASE=mmdebstrap')}", shell=True, cwd=REPOSITORY, check=True)
+    _build_newest()
     for commit, image in EARLIER_IMAGES.items():
         build_earlier = [released_tree(commit) / "tools/build-image", image, "mmdebstrap"]
         subprocess.run(build_earlier, env=os.environ | {"ENGINE": "podman"}, check=True)

@@ -10,8 +10,9 @@ import psycopg
 import pytest
 import yaml
 
+from module_utils.neon_majors import NEWEST_RELEASED
 from tests.clients import INSTALLED, install_neonctl
-from tests.container import EARLIER_IMAGES
+from tests.container import EARLIER_IMAGES, NEWEST_IMAGE
 from tests.harness.manual import REPOSITORY, documented, example_files
 from tests.harness.manual.shell import Shell
 from tests.harness.manual.transcript import transcript
@@ -158,6 +159,34 @@ def test_the_volume_of_an_earlier_image_opens_after_a_kill(shell, image):
         assert execute(url, "select count(*), sum(n) from t") == [(rows + 1, rows * (rows + 1) // 2)]
     shell.run("neonctl branches create --name later")
     assert execute(f"{URL}?options=branch%3Dlater", "select count(*) from t") == [(10001,)]
+
+
+def test_the_image_of_the_newest_major_has_jit_and_pgvector():
+    run(image=NEWEST_IMAGE)
+    wait_healthy()
+    execute(URL, "create extension vector")
+    facts = "select current_setting('server_version_num')::int / 10000, pg_jit_available(), vector_dims('[1, 2]'::vector)"
+    assert execute(URL, facts) == [(NEWEST_RELEASED, True, 2)]
+
+
+def test_an_image_of_another_major_names_the_fix_and_leaves_the_volume_alone():
+    volume = "--volume=db:/var/lib/postgresql/data"
+    run(volume)
+    wait_healthy()
+    execute(URL, "create table t as select 7 as n")
+    podman("rm", "--force", "--time=0", "db")
+    assert "'make image MAJOR=17'" in podman("run", "--rm", volume, NEWEST_IMAGE, status=2)
+    run(volume)
+    wait_healthy()
+    assert execute(URL, "table t") == [(7,)]
+
+
+@pytest.mark.parametrize("major", ["14", "18.6", "17 18"])
+def test_an_unsupported_major_is_refused_before_the_build(major):
+    done = subprocess.run(["make", "image", f"MAJOR={major}", "ENGINE=false"], cwd=REPOSITORY, text=True, capture_output=True)
+    assert (
+        done.returncode and f"MAJOR is '{major}', which is not a supported major of Postgres: choose one of 15" in done.stderr
+    )
 
 
 def test_each_container_has_its_own_secrets_and_identifiers():
