@@ -16,7 +16,7 @@ OTHER_MAJOR_TESTS := $(addprefix tests/integration/,api/test_owner.py api/test_o
 # With a major from conda-forge, also the tests of where the library reaches into the server.
 MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/,endpoints/test_compute_writeback.py pageserver/test_redo_inline.py \
   $(addprefix compute/test_,neon_library.py library_guard.py compute_read_ahead.py lag.py slots.py))
-# tests/harness/majors.py has no PostGIS for 16.
+# tests/harness/majors.py has no PostGIS for 16 and 19.
 NO_POSTGIS := -k "not (postgis or does_not_execute_the_search_path or from_the_owners_text)"
 # The other plugins are older than the checks of style and types.
 TYPED_PLUGINS := $(addprefix action_plugins/neon_,admin.py lock.py question.py secrets.py) $(addprefix filter_plugins/neon_,acme.py init.py names.py postgres.py projects.py) \
@@ -130,7 +130,7 @@ test-other-major: lab-check packages venv ## Owner, API, restart and differentia
 	@tools/part "other major: differential" $(MAKE) --no-print-directory differential OTHER_RELEASE=yes SEED=$(or $(NEON_SEED),3) STEPS=60 SHRINK=0
 
 test-major: lab-check venv ## Owner, API, restart and library tests on any Postgres major: MAJOR=18 (needs micromamba)
-	python -m tests.harness.majors $(MAJOR) pytest -q $(PARALLEL) -m "not long" $(MAJOR_TESTS) $(if $(filter 16,$(MAJOR)),$(NO_POSTGIS))
+	python -m tests.harness.majors $(MAJOR) pytest -q $(PARALLEL) -m "not long" $(MAJOR_TESTS) $(if $(filter 16 19,$(MAJOR)),$(NO_POSTGIS))
 
 # Without shrinking, which takes longer than CI may.
 test-differential:

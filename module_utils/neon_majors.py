@@ -4,7 +4,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-SUPPORTED = ("15", "16", "17", "18")
+SUPPORTED = ("15", "16", "17", "18", "19")
 #: The newest major whose final release has passed the tests. init.yml proposes it.
 NEWEST_RELEASED = 18
 OF_RELEASE = {"bookworm": 15, "trixie": 17, "noble": 16}

@@ -63,5 +63,6 @@ def program_digest(project: Path, module: str, dependencies: str) -> str:
         dependencies,
         *(digest(file, (project / file).read_text()) for file in files),
         *(tree_digest(project / folder) for folder in libraries),
+        *([(project / "postgres_ext/majors.h").read_text()] if libraries else []),
         *(tree_digest(project / DATA[file]) for file in files if file in DATA),
     )

@@ -11,7 +11,6 @@
 /* xlp_info */
 #define FIRST_IS_CONTRECORD 0x0001
 #define LONG_HEADER 0x0002
-#define FIRST_IS_OVERWRITE_CONTRECORD 0x0008
 
 /* offsets in the page header */
 #define XLP_MAGIC 0
@@ -29,7 +28,8 @@
 #define XLOG_OPERATION_MASK 0xF0
 #define XLOG_SWITCH_OPERATION 0x40
 
-static const uint16_t known_magics[] = {0xD110, 0xD113, 0xD116, 0xD118};	/* 15, 16, 17, 18 */
+/* The page magic and XLP_FIRST_IS_OVERWRITE_CONTRECORD of each major in neon_services/ground/postgres_majors.py. */
+static const uint16_t majors[][2] = {{0xD110, 8}, {0xD113, 8}, {0xD116, 8}, {0xD118, 8}, {0xD122, 4}};
 
 static inline uint64_t
 min_u64(uint64_t a, uint64_t b)
@@ -109,15 +109,20 @@ walstream_start(WalStream *stream, uint64_t lsn)
 	stream->error[0] = '\0';
 }
 
+/* 0 if no major has this magic. */
+static uint16_t
+overwrite_flag(uint16_t magic)
+{
+	for (size_t i = 0; i < sizeof(majors) / sizeof(majors[0]); i++)
+		if (magic == majors[i][0])
+			return majors[i][1];
+	return 0;
+}
+
 static bool
 magic_is_right(const WalStream *stream, uint16_t magic)
 {
-	if (stream->magic != 0)
-		return magic == stream->magic;
-	for (size_t i = 0; i < sizeof(known_magics) / sizeof(known_magics[0]); i++)
-		if (magic == known_magics[i])
-			return true;
-	return false;
+	return overwrite_flag(magic) != 0 && (stream->magic == 0 || magic == stream->magic);
 }
 
 static bool
@@ -166,7 +171,7 @@ continue_record(WalStream *stream, uint64_t page)
 	uint16_t	info = get_u16(stream->page_header + XLP_INFO);
 	uint32_t	remaining = get_u32(stream->page_header + XLP_REM_LEN);
 
-	if (info & FIRST_IS_OVERWRITE_CONTRECORD)
+	if (info & overwrite_flag(get_u16(stream->page_header + XLP_MAGIC)))
 	{
 		abandon_record(stream);
 		stream->tail_left = 0;

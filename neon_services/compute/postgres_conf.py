@@ -15,6 +15,7 @@ from pathlib import Path
 
 from neon_services.compute.spec import ComputeSpec
 from neon_services.ground.errors import ConfigError
+from neon_services.ground.postgres_majors import NEWEST_RELEASED, postgres_major
 from neon_services.protocols.extensions import workers_of
 
 log = logging.getLogger(__name__)
@@ -24,7 +25,7 @@ DEFAULT_PORT = 5432
 
 _UNCHANGEABLE = {"synchronous_standby_names": "walproposer", "restart_after_crash": "off"}
 
-_BUILT_IN = {"max_prepared_transactions": "0", "max_locks_per_transaction": "64", "max_connections": "100"}
+_BUILT_IN = {"max_prepared_transactions": "0", "max_connections": "100"}
 _BUILT_IN |= {"max_worker_processes": "8", "max_wal_senders": "10", "max_active_replication_origins": "10"}
 _DEFAULTS = {
     # as initdb writes them for the locale C.UTF-8
@@ -153,6 +154,7 @@ def make_postgres_settings(
     pgdata: Path,
     connstr_port: int | None,
     system_settings: Mapping[str, str],
+    major: int = NEWEST_RELEASED,
     needed: Mapping[str, int | str] = {},
     privileged_role: str = "neon_superuser",
     disk_bytes: int | None = None,
@@ -203,7 +205,8 @@ def make_postgres_settings(
     defaults |= {"neon.memory_limit": f"{spec.memory_limit_mb}MB"} if spec.memory_limit_mb else {}
     workers = _OWN_WORKERS + workers_of(preload)
     needed = {**needed, "max_worker_processes": max(workers, int(needed.get("max_worker_processes", 0)))}
-    forced |= _raised(_BUILT_IN | defaults | values | dict(system_settings), needed)
+    built_in = _BUILT_IN | {"max_locks_per_transaction": str(postgres_major(major).locks_per_transaction)}
+    forced |= _raised(built_in | defaults | values | dict(system_settings), needed)
     first, last = ([f"{name} = {quote(value)}" for name, value in part.items()] for part in (defaults, forced))
     text = "\n".join(["# Written by compute_ctl at each start.", *first, *lines, *last]) + "\n"
     fixed = {name: value for name, value in forced.items() if not name.startswith(_FOLLOW_A_RELOAD)}

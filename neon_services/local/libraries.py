@@ -21,7 +21,7 @@ def compile_libraries(sources: Path, servers: Path, libraries: Path) -> None:
     majors = sorted(major for path in servers.glob("[0-9]*/bin/postgres") if _is_supported(major := path.parts[-3]))
     if not majors:
         raise ConfigError(
-            f"there is no Postgres 15 to 18 in {servers}. On Debian 12 or 13: "
+            f"there is no Postgres 15 to 19 in {servers}. On Debian 12 or 13: "
             "sudo apt-get install postgresql postgresql-server-dev-all gcc make"
         )
     libraries.mkdir(parents=True, exist_ok=True)

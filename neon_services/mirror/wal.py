@@ -14,9 +14,8 @@ from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_segment_file_name, 
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage
 from neon_services.mirror.formats import Blob
 from neon_services.mirror.store import Store, directory_of, for_each
-from neon_services.safekeeper.copies.restore import first_wal, major_of
+from neon_services.safekeeper.copies.restore import first_wal
 from neon_services.safekeeper.log.remote_wal import Offloaded, RemoteWal, piece_start, skipped_bytes, with_skipped
-from neon_services.wal import framing
 from neon_services.wal.records import WalDecodeError
 from neon_services.wal.scanner import WalScanner
 
@@ -40,7 +39,6 @@ def _check(key: str, content: bytes) -> None:
             raise ValueError(f"it has {len(content)} bytes instead of {size}")
         content = with_skipped(name, content)
         if start is None:
-            major_of(framing.parse_page_header(content))
             start = first_wal(content, begin)
         scanner = WalScanner(start, segment_size=_SIZE)
         scanner.feed(memoryview(content)[start - begin :])

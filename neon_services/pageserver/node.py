@@ -23,7 +23,7 @@ from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn
-from neon_services.ground.postgres_majors import REDO_MAJORS
+from neon_services.ground.postgres_majors import MAJORS
 from neon_services.ground.process import give_back_free_memory
 from neon_services.ground.reload import watch
 from neon_services.ground.remote_storage import open_remote_storage
@@ -271,10 +271,10 @@ class PageserverNode:
 
     def _default_pg_version(self) -> int:
         """The newest Postgres major installed below ``pg_distrib_dir``."""
-        installed = [m for m in REDO_MAJORS if (self._pg_bin_dir(m) / "postgres").exists()]
+        installed = [m for m in MAJORS if (self._pg_bin_dir(m) / "postgres").exists()]
         if not installed:
             raise ConfigError(
-                f"pg_distrib_dir: no Postgres of {REDO_MAJORS} found in {self.settings.pg_distrib_dir}/<major>/bin"
+                f"pg_distrib_dir: no Postgres of {tuple(MAJORS)} found in {self.settings.pg_distrib_dir}/<major>/bin"
             )
         return max(installed)
 
@@ -331,7 +331,7 @@ class PageserverNode:
         return await tenant.import_timeline(ttid.timeline_id, partial(import_first_copy, messages, major))
 
     def _require_major(self, major: int) -> None:
-        if major not in REDO_MAJORS or not (self._pg_bin_dir(major) / "postgres").exists():
+        if major not in MAJORS or not (self._pg_bin_dir(major) / "postgres").exists():
             raise ApiError(400, f"pageserver {self.settings.node_id} has no Postgres {major}: install it there")
 
     def activated(self, timeline: Timeline) -> None:

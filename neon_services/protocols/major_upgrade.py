@@ -19,7 +19,7 @@ INHERITED = "neon.inherited"
 #: What the pageserver stores of the new data directory.
 STORED_FILE = re.compile(
     r"global/pg_control|(global|base/[0-9]{1,10})/(pg_filenode\.map|[0-9]{1,10}(_init|_fsm|_vm)?(\.[0-9]{1,4})?)"
-    r"|(pg_xact|pg_multixact/members|pg_multixact/offsets)/[0-9A-F]{1,5}"
+    r"|(pg_xact|pg_multixact/members|pg_multixact/offsets)/[0-9A-F]{1,15}"
     f"|{ORIGINS_FILE}"  # from Postgres 17 on, pg_upgrade keeps the positions of subscriptions
 )
 

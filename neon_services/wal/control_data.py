@@ -2,10 +2,6 @@
 
 Invariant: `ControlFile.parse(data).to_bytes() == data` for every valid file whose padding is zero, and nothing is ever
 returned from a file whose CRC is wrong.
-
-CheckPoint (88 bytes; also the main data of XLOG_CHECKPOINT_* records): u64 redo; u32 tli, prev_tli; bool full_page_writes;
-pad 3; i32 wal_level (padding in majors without it); u64 nextXid; u32 nextOid, nextMulti, nextMultiOffset, oldestXid,
-oldestXidDB, oldestMulti, oldestMultiDB; pad 4; i64 time; u32 oldestCommitTsXid, newestCommitTsXid, oldestActiveXid; pad 4.
 """
 
 import dataclasses
@@ -20,15 +16,26 @@ from neon_services.ground.lsn import Lsn
 from neon_services.ground.postgres_majors import MAJORS
 
 CONTROL_FILE_SIZE = 8192
-CHECKPOINT_SIZE = 88
-_HAS_CHAR_SIGNEDNESS = {major.control_version: major.control_has_char_signedness for major in MAJORS.values()}
-
-_CHECKPOINT = struct.Struct("<QIIB3xiQIIIIIII4xqIII4x")
-assert _CHECKPOINT.size == CHECKPOINT_SIZE
-
-# system_identifier .. data_checksum_version: the same offsets in all versions
-_HEAD = struct.Struct("<QIIi4xqQ88sQQI4xQQB3xiB3xiiiiiB3xIdIIIIIIIIB3xI")
+#: CheckPoint, which is also the main data of XLOG_CHECKPOINT_* records, by its size. The codes have C's alignment.
+_CHECKPOINTS = {layout.size: layout for layout in map(struct.Struct, ("@QII?iQIIIIIIIqIII0Q", "@QII?i?QIIQIIIIqIII0Q"))}
+CHECKPOINT_SIZE, WIDE_CHECKPOINT_SIZE = _CHECKPOINTS
+_LOGICAL_DECODING_AT = 5  # among the fields of the wide one
 _NONCE_SIZE = 32
+#: The fields of pg_control in their order, with the same codes.
+_CONTROL_FIELDS = dict(
+    field.split(":")
+    for field in """
+    system_identifier:Q pg_control_version:I catalog_version_no:I state:i time:q checkpoint_lsn:Q checkpoint:{}s unlogged_lsn:Q
+    min_recovery_point:Q min_recovery_point_tli:I backup_start_point:Q backup_end_point:Q backup_end_required:? wal_level:i
+    wal_log_hints:? max_connections:i max_worker_processes:i max_wal_senders:i max_prepared_xacts:i max_locks_per_xact:i
+    track_commit_timestamp:? max_align:I float_format:d blcksz:I relseg_size:I slru_pages_per_segment:I xlog_blcksz:I
+    xlog_seg_size:I name_data_len:I index_max_keys:I toast_max_chunk_size:I loblksize:I float8_by_val:?
+    data_checksum_version_init:I data_checksum_version:I default_char_signedness:? mock_authentication_nonce:32s
+    """.split()  # noqa: SIM905
+)
+_EXTRAS = {name for major in MAJORS.values() for name in major.control_extras}
+_MAJORS = {major.control_version: major for major in MAJORS.values()}
+_VERSION = struct.Struct("<8xI")
 _CRC = struct.Struct("<I")
 _PARAMETERS = struct.Struct("<6i??")
 _PARAMETER_NAMES = (
@@ -71,18 +78,26 @@ class CheckPoint:
     oldest_commit_ts_xid: int
     newest_commit_ts_xid: int
     oldest_active_xid: int
+    logical_decoding: bool | None = None
+    """None in majors whose checkpoints do not have it."""
 
     @classmethod
     def parse(cls, data: bytes | memoryview) -> "CheckPoint":
-        """Read the first 88 bytes. Raises CorruptionError when there are fewer."""
-        if len(data) < CHECKPOINT_SIZE:
-            raise CorruptionError(f"a CheckPoint struct has {CHECKPOINT_SIZE} bytes, there are {len(data)}")
-        redo, tli, prev_tli, full_page_writes, *rest = _CHECKPOINT.unpack_from(data)
-        return cls(Lsn(redo), tli, prev_tli, bool(full_page_writes), *rest)
+        """Read the struct of any major. Raises CorruptionError when no major has one of this size."""
+        if len(data) not in _CHECKPOINTS:
+            raise CorruptionError(f"no CheckPoint struct has {len(data)} bytes")
+        values = list(_CHECKPOINTS[len(data)].unpack(data))
+        if len(data) == WIDE_CHECKPOINT_SIZE:
+            values.append(values.pop(_LOGICAL_DECODING_AT))
+        return cls(*values)
 
     def to_bytes(self) -> bytes:
-        """The 88 bytes, with zeros as padding."""
-        return _CHECKPOINT.pack(*(getattr(self, field.name) for field in dataclasses.fields(self)))
+        """Return the struct, with zeros as padding."""
+        *values, logical_decoding = (getattr(self, field.name) for field in dataclasses.fields(self))
+        if logical_decoding is None:
+            return _CHECKPOINTS[CHECKPOINT_SIZE].pack(*values)
+        values.insert(_LOGICAL_DECODING_AT, logical_decoding)
+        return _CHECKPOINTS[WIDE_CHECKPOINT_SIZE].pack(*values)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,9 +140,11 @@ class ControlFile:
     float8_by_val: bool
     data_checksum_version: int
     """0 when data pages have no checksums."""
-    default_char_signedness: bool | None
-    """None in majors that do not have it."""
     mock_authentication_nonce: bytes
+    # These are None in majors that do not have them.
+    default_char_signedness: bool | None = None
+    slru_pages_per_segment: int | None = None
+    data_checksum_version_init: int | None = None
 
     @classmethod
     def parse(cls, data: bytes | memoryview) -> "ControlFile":
@@ -135,22 +152,15 @@ class ControlFile:
 
         Raises CorruptionError on an unknown version, too few bytes or a wrong CRC.
         """
-        view = memoryview(data)
-        if len(view) < _HEAD.size:
-            raise CorruptionError(f"pg_control has only {len(view)} bytes")
-        head = list(_HEAD.unpack_from(view))
-        has_signedness = _has_char_signedness(head[1])
-        nonce_at = _HEAD.size + has_signedness
-        crc_at = _crc_offset(has_signedness)
-        if len(view) < crc_at + _CRC.size:
-            raise CorruptionError(f"pg_control has only {len(view)} bytes")
-        if crc32c.crc32c(bytes(view[:crc_at])) != _CRC.unpack_from(view, crc_at)[0]:
+        try:
+            names, layout = _layout(*_VERSION.unpack_from(data))
+            (crc,) = _CRC.unpack_from(data, layout.size)
+        except struct.error as error:
+            raise CorruptionError(f"pg_control has only {len(data)} bytes") from error
+        if crc32c.crc32c(bytes(data[: layout.size])) != crc:
             raise CorruptionError("pg_control has a wrong checksum: restore it from a backup or take a new basebackup")
-        head[6] = CheckPoint.parse(head[6])
-        for index in _BOOLS:
-            head[index] = bool(head[index])
-        signedness = bool(view[_HEAD.size]) if has_signedness else None
-        return cls(*head, signedness, bytes(view[nonce_at : nonce_at + _NONCE_SIZE]))  # type: ignore[call-arg]
+        values = dict(zip(names, layout.unpack_from(data), strict=True))
+        return cls(**values | {"checkpoint": CheckPoint.parse(values["checkpoint"])})
 
     def with_parameters(self, change: bytes) -> "ControlFile":
         """The file after recovery has replayed an XLOG_PARAMETER_CHANGE record with this main data."""
@@ -158,31 +168,21 @@ class ControlFile:
 
     def to_bytes(self) -> bytes:
         """The whole file, 8192 bytes, with its CRC. Raises CorruptionError on an unknown version."""
-        values = [getattr(self, field.name) for field in dataclasses.fields(self)]
-        signedness, nonce = values[-2:]
-        values[6] = self.checkpoint.to_bytes()
-        has_signedness = _has_char_signedness(self.pg_control_version)
-        if len(nonce) != _NONCE_SIZE or (signedness is None) == has_signedness:
-            raise ValueError("the nonce has 32 bytes, and default_char_signedness is there exactly in majors that have it")
-        body = _HEAD.pack(*values[:-2]) + (bytes([signedness]) if has_signedness else b"") + nonce
-        body += bytes(_crc_offset(has_signedness) - len(body))
+        names, layout = _layout(self.pg_control_version)
+        values = {name: value for name in _CONTROL_FIELDS if (value := getattr(self, name)) is not None}
+        values["checkpoint"] = self.checkpoint.to_bytes()
+        sizes = len(values["checkpoint"]), len(self.mock_authentication_nonce)
+        if list(values) != names or sizes != (_MAJORS[self.pg_control_version].checkpoint_size, _NONCE_SIZE):
+            raise ValueError(f"these are not the fields of a pg_control of version {self.pg_control_version}")
+        body = layout.pack(*values.values())
         return (body + _CRC.pack(crc32c.crc32c(body))).ljust(CONTROL_FILE_SIZE, b"\0")
 
 
-_BOOLS = [
-    index
-    for index, name in enumerate(field.name for field in dataclasses.fields(ControlFile))
-    if name in ("backup_end_required", "wal_log_hints", "track_commit_timestamp", "float8_by_val")
-]
-
-
-def _has_char_signedness(version: int) -> bool:
-    if version not in _HAS_CHAR_SIGNEDNESS:
+def _layout(version: int) -> tuple[list[str], struct.Struct]:
+    """Return the names and the layout of the fields before the CRC."""
+    if (major := _MAJORS.get(version)) is None:
         raise CorruptionError(
             f"pg_control has version {version}: this is none of Postgres {', '.join(map(str, MAJORS))}, or the file is corrupt"
         )
-    return _HAS_CHAR_SIGNEDNESS[version]
-
-
-def _crc_offset(has_signedness: bool) -> int:
-    return (_HEAD.size + has_signedness + _NONCE_SIZE + 3) & ~3
+    names = [name for name in _CONTROL_FIELDS if name not in _EXTRAS or name in major.control_extras]
+    return names, struct.Struct(f"@{''.join(_CONTROL_FIELDS[name] for name in names).format(major.checkpoint_size)}0I")

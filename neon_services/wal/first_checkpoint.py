@@ -18,8 +18,7 @@ from neon_services.ground.lsn import (
     segment_file_name,
     segment_number,
 )
-from neon_services.ground.postgres_majors import COMPUTE_MAJORS, postgres_major
-from neon_services.protocols.slru_pages import CLOG_XIDS_PER_PAGE, MULTIXACT_MEMBERS_PER_PAGE, MULTIXACT_OFFSETS_PER_PAGE
+from neon_services.protocols.slru_pages import CLOG_XIDS_PER_PAGE, MULTIXACT_MEMBERS_PER_PAGE, multixact_offsets_per_page
 from neon_services.wal.control_data import ControlFile, DBState
 from neon_services.wal.framing import build_page_header, build_shutdown_checkpoint_record, place_record, record_start
 
@@ -35,11 +34,11 @@ class FirstCheckpoint:
     #: The record as the safekeepers get it: from the base LSN to its end.
     wal: bytes
 
-    def slru_pages(self) -> dict[str, int]:
+    def slru_pages(self, major: int) -> dict[str, int]:
         """The last SLRU page that startup may read, per directory."""
         return {
             "pg_xact": (self.control.checkpoint.next_full_xid & 0xFFFF_FFFF) // CLOG_XIDS_PER_PAGE,
-            "pg_multixact/offsets": self.control.checkpoint.next_multi // MULTIXACT_OFFSETS_PER_PAGE,
+            "pg_multixact/offsets": self.control.checkpoint.next_multi // multixact_offsets_per_page(major),
             "pg_multixact/members": self.control.checkpoint.next_multi_offset // MULTIXACT_MEMBERS_PER_PAGE,
         }
 
@@ -73,9 +72,8 @@ def make_first_checkpoint(
 
     It is of now, unless a time is given.
 
-    Raises ConfigError when computes do not support the major.
+    Raises ConfigError when the major is not supported.
     """
-    postgres_major(major, "computes", COMPUTE_MAJORS)
     stored = ControlFile.parse(control)
     position = record_start(base_lsn, stored.xlog_seg_size)
     now = int(time.time()) if time_s is None else time_s

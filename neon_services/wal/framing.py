@@ -22,12 +22,11 @@ from neon_services.ground.lsn import (
     page_header_size,
     skip_page_header,
 )
-from neon_services.ground.postgres_majors import postgres_major
+from neon_services.ground.postgres_majors import MAJORS, postgres_major
 
 # xlp_info
 XLP_FIRST_IS_CONTRECORD = 0x0001
 XLP_LONG_HEADER = 0x0002
-XLP_FIRST_IS_OVERWRITE_CONTRECORD = 0x0008
 
 RM_XLOG = 0
 XLOG_CHECKPOINT_SHUTDOWN = 0x00
@@ -63,6 +62,19 @@ class PageHeader:
     def size(self) -> int:
         """Bytes of this header on disk: 40 when long, else 24."""
         return LONG_PAGE_HEADER if self.info & XLP_LONG_HEADER else SHORT_PAGE_HEADER
+
+    @property
+    def pg_major(self) -> int:
+        """The Postgres major that wrote the page. Raises CorruptionError."""
+        for number, major in MAJORS.items():
+            if major.wal_page_magic == self.magic:
+                return number
+        raise CorruptionError(f"the WAL of no known Postgres has pages with magic {self.magic:#x}")
+
+    @property
+    def overwrites(self) -> bool:
+        """Whether the page declares void the record that should have continued here. Raises CorruptionError."""
+        return bool(self.info & postgres_major(self.pg_major).wal_overwrite_flag)
 
     def to_bytes(self) -> bytes:
         """The header as on disk."""

@@ -35,6 +35,7 @@ from neon_services.wal.record_kinds import (
 )
 
 _CHECKPOINT_ONLINE, _NEXT_OID, _PARAMETER_CHANGE, _END_OF_RECOVERY = 0x10, 0x30, 0x60, 0x90
+_LOGICAL_DECODING_CHANGE = 0xF0
 _SMGR_CREATE, _SMGR_TRUNCATE = 0x10, 0x20
 _CLOG_ZERO_PAGE, _CLOG_TRUNCATE = 0x00, 0x10
 _COMMIT_TS_ZERO_PAGE, _COMMIT_TS_TRUNCATE = 0x00, 0x10
@@ -71,6 +72,7 @@ class SettingsChange(NamedTuple):
     wal_level: int | None  #: None in majors whose checkpoints do not have it
     track_commit_timestamp: bool | None
     parameters: bytes = b""  #: xl_parameter_change, for ``ControlFile.with_parameters``
+    logical_decoding: bool | None = None
 
 
 class DatabaseCreateEmpty(NamedTuple):
@@ -123,6 +125,8 @@ def _xlog(record: Record) -> Meaning | None:
         return SettingsChange(wal_level if has_wal_level else None, bool(track_commit_timestamp), record.main)
     if record.opcode == _END_OF_RECOVERY and has_wal_level:  # the time and two WAL timelines come first
         return SettingsChange(record.unpack("I", 16)[0], None)
+    if record.opcode == _LOGICAL_DECODING_CHANGE:
+        return SettingsChange(None, None, logical_decoding=bool(record.unpack("?")[0]))
     return None
 
 
@@ -163,9 +167,12 @@ def _smgr(record: Record) -> Meaning | None:
 
 
 def _page_number(record: Record) -> tuple[int, int]:
-    """The SLRU page number at the front of a record, and its size. No page has a number beyond 32 bits."""
+    """The SLRU page number at the front of a record, and its size."""
     size = postgres_major(record.pg_major).slru_page_number_size
-    return record.unpack("Q" if size == 8 else "I")[0] & 0xFFFF_FFFF, size
+    (page,) = record.unpack("Q" if size == 8 else "I")
+    if page // SLRU_PAGES_PER_SEGMENT > 0xFFFF_FFFF:
+        raise record.damaged(f"names the SLRU page {page}, for which there is no key")
+    return page, size
 
 
 def _clog(record: Record) -> Meaning | None:
@@ -200,11 +207,17 @@ def _multixact(record: Record) -> Meaning | None:
     if record.opcode in (_MULTIXACT_ZERO_OFFSETS_PAGE, _MULTIXACT_ZERO_MEMBERS_PAGE):
         kind = md.OFFSETS_KIND if record.opcode == _MULTIXACT_ZERO_OFFSETS_PAGE else md.MEMBERS_KIND
         return md.MultiXactZeroPage(kind, *divmod(_page_number(record)[0], SLRU_PAGES_PER_SEGMENT))
+    size = postgres_major(record.pg_major).multixact_offset_size
     if record.opcode == MULTIXACT_CREATE:
-        multixact, offset, count = record.unpack("III")
-        flat = record.unpack(f"{2 * min(count, len(record.main))}I", 12)
+        multixact, offset, count = record.unpack("I4xQI" if size == 8 else "III")
+        flat = record.unpack(f"{2 * min(count, len(record.main))}I", 2 * size + 4)
         return md.MultiXactCreate(multixact, offset, count, tuple(zip(flat[::2], flat[1::2], strict=True)))
-    return md.MultiXactTruncate(*record.unpack("IIIII")) if record.opcode == _MULTIXACT_TRUNCATE else None
+    if record.opcode != _MULTIXACT_TRUNCATE:
+        return None
+    if size == 8:  # nothing wraps around, so the record has only the ends of the ranges
+        oldest_db, oldest_multixact, oldest_offset = record.unpack("IIQ")
+        return md.MultiXactTruncate(oldest_db, 0, oldest_multixact, 0, oldest_offset)
+    return md.MultiXactTruncate(*record.unpack("IIIII"))
 
 
 def _relmap(record: Record) -> Meaning | None:

@@ -151,17 +151,20 @@ class Multixacts(NamedTuple):
 
 
 def multixacts(batch: WalBatch, pg_major: int) -> Multixacts:
-    """Parse the XLOG_MULTIXACT_CREATE_ID records. Offsets wrap around."""
+    """Parse the XLOG_MULTIXACT_CREATE_ID records. Offsets have the major's width, at which they wrap around."""
     if not (chosen := are_of_kind(batch.records, MULTIXACT, MULTIXACT_CREATE)).any():
         return Multixacts(NO_ROWS, NO_ROWS)
     cursors = _Cursors(batch, chosen, pg_major)
-    multixact, offset = cursors.read("<u4"), cursors.read("<u4")
+    size = postgres_major(pg_major).multixact_offset_size
+    multixact = cursors.read("<u4")
+    cursors.skip(size - 4)  # padding
+    offset = cursors.read(f"<u{size}")
     owner, number, at = cursors.items(8)
-    end = offset + np.bincount(owner, minlength=len(offset)).astype(np.uint32)
+    end = offset + np.bincount(owner, minlength=len(offset)).astype(offset.dtype)
     xid, status = cursors.peek(at, "<u4"), cursors.peek(at + 4, "<u4")
     return Multixacts(
         table(lsn=cursors.lsn, multixact=multixact, offset=offset, end=end),
-        table(lsn=cursors.lsn[owner], offset=offset[owner] + number.astype(np.uint32), xid=xid, status=status),
+        table(lsn=cursors.lsn[owner], offset=offset[owner] + number.astype(offset.dtype), xid=xid, status=status),
     )
 
 

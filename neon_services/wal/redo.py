@@ -14,7 +14,7 @@ from pathlib import Path
 
 from neon_services.ground.errors import Cancelled
 from neon_services.ground.ids import TenantId
-from neon_services.ground.postgres_majors import REDO_MAJORS, postgres_major
+from neon_services.ground.postgres_majors import postgres_major
 from neon_services.wal.redo_frames import PAGE_SIZE, RedoRequest, RedoResult, RedoStatus, cut_into_frames
 from neon_services.wal.redo_helper import RedoHelper, RedoHelperError
 
@@ -112,7 +112,7 @@ class RedoPool:
         return results
 
     async def _start(self) -> RedoHelper:
-        postgres_major(self._pg_major, "WAL redo", REDO_MAJORS)
+        postgres_major(self._pg_major)
         return await RedoHelper.start(self._pg_bin_dir, self._pg_major, timeout_s=self._timeout_s)
 
     async def _helper(self, slot: _Slot) -> RedoHelper:

@@ -14,7 +14,6 @@ import numpy as np
 
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.lsn import LONG_PAGE_HEADER, SHORT_PAGE_HEADER, TLI, XLOG_BLCKSZ, Lsn, format_lsn, page_header_size
-from neon_services.ground.postgres_majors import COMPUTE_MAJORS, postgres_major
 from neon_services.wal.control_data import ControlFile, DBState
 from neon_services.wal.first_checkpoint import FirstCheckpoint, segments_with
 from neon_services.wal.framing import RECORD_HEADER_SIZE, build_record, place_record, record_end
@@ -59,7 +58,6 @@ def make_standby_start(
 
     With ``previous_lsn`` the standby can replay from ``base_lsn`` on. A plain ``running`` lists the open xids, oldest first.
     """
-    postgres_major(major, "computes", COMPUTE_MAJORS)
     stored = ControlFile.parse(control)
     size, next_xid, now = stored.xlog_seg_size, stored.checkpoint.next_full_xid & 0xFFFF_FFFF, int(time.time())
     checkpoint = replace(stored.checkpoint, tli=TLI, prev_tli=TLI, time=now, oldest_active_xid=0)

@@ -31,6 +31,7 @@ extern bool apply_heap_multi_insert(Change *change);
 extern bool apply_heap_update(Change *change, bool hot);
 extern bool apply_heap_delete(Change *change);
 extern bool apply_heap_lock(Change *change);
+extern bool is_pruning(uint8 operation);
 extern bool apply_heap_pruning(Change *change, uint8 operation);
 
 #pragma GCC visibility pop

@@ -64,7 +64,7 @@ defragment(PageHeader page)
 	return trim_lines(page, 0);
 }
 
-#if PG_VERSION_NUM >= 170000
+#if NEON_ONE_PRUNE_RECORD
 static bool
 set_counted_lines(Change *change, bool is_listed, unsigned state)
 {
@@ -74,14 +74,19 @@ set_counted_lines(Change *change, bool is_listed, unsigned state)
 }
 
 bool
+is_pruning(uint8 operation)
+{
+	return operation == XLOG_HEAP2_PRUNE_ON_ACCESS || operation == XLOG_HEAP2_PRUNE_VACUUM_SCAN ||
+		operation == XLOG_HEAP2_PRUNE_VACUUM_CLEANUP;
+}
+
+bool
 apply_heap_pruning(Change *change, uint8 operation)
 {
 	xl_heap_prune record;
 
-	if (operation != XLOG_HEAP2_PRUNE_ON_ACCESS && operation != XLOG_HEAP2_PRUNE_VACUUM_SCAN &&
-		operation != XLOG_HEAP2_PRUNE_VACUUM_CLEANUP)
-		return false;
-	return take(&change->main, &record, SizeOfHeapPrune) && !(record.flags & XLHP_HAS_FREEZE_PLANS) && change->data.left > 0 &&
+	return is_pruning(operation) && take(&change->main, &record, SizeOfHeapPrune) &&
+		!(record.flags & XLHP_HAS_FREEZE_PLANS) && change->data.left > 0 &&
 		set_counted_lines(change, record.flags & XLHP_HAS_REDIRECTIONS, LP_REDIRECT) &&
 		set_counted_lines(change, record.flags & XLHP_HAS_DEAD_ITEMS, LP_DEAD) &&
 		set_counted_lines(change, record.flags & XLHP_HAS_NOW_UNUSED_ITEMS, LP_UNUSED) && change->data.left == 0 &&

@@ -3,12 +3,6 @@
  */
 #include "change.h"
 
-#if PG_VERSION_NUM >= 160000
-#define LOCKER(record) ((record).xmax)
-#else
-#define LOCKER(record) ((record).locking_xid)
-#endif
-
 /* WAL has no command ids, so redo gives every tuple the first one. */
 static void
 forget_command_id(HeapTupleHeader tuple)
@@ -60,9 +54,9 @@ set_successor(HeapTupleHeader tuple, BlockNumber block, OffsetNumber number, boo
 	tuple->t_infomask2 = (tuple->t_infomask2 & ~HEAP_HOT_UPDATED) | (hot ? HEAP_HOT_UPDATED : 0);
 }
 
-/* The page keeps the oldest transaction that left a dead tuple. */
+/* The page keeps the oldest transaction that gave a reason to prune it. */
 static bool
-note_dead_tuple(const Change *change)
+set_prunable(const Change *change)
 {
 	TransactionId *oldest = &change->page->pd_prune_xid;
 
@@ -90,6 +84,8 @@ apply_heap_insert(Change *change)
 		record.flags & XLH_INSERT_ALL_FROZEN_SET)
 		return false;
 	clear_all_visible_if(change, record.flags & XLH_INSERT_ALL_VISIBLE_CLEARED);
+	if (NEON_PRUNING_SETS_MAP && (logged.t_infomask & HEAP_XMIN_FROZEN) != HEAP_XMIN_FROZEN && !set_prunable(change))
+		return false;
 	body = add_tuple(change, record.offnum, &logged, InvalidTransactionId, change->data.left);
 	return body != NULL && take(&change->data, body, change->data.left);
 }
@@ -119,7 +115,13 @@ apply_heap_multi_insert(Change *change)
 	}
 	clear_all_visible_if(change, record.flags & XLH_INSERT_ALL_VISIBLE_CLEARED);
 	if (record.flags & XLH_INSERT_ALL_FROZEN_SET)
+	{
 		change->page->pd_flags |= PD_ALL_VISIBLE;
+		if (NEON_PRUNING_SETS_MAP)
+			change->page->pd_prune_xid = InvalidTransactionId;
+	}
+	else if (NEON_PRUNING_SETS_MAP && !set_prunable(change))
+		return false;
 	return data.left == 0;
 }
 
@@ -140,6 +142,8 @@ add_new_version(Change *change, const xl_heap_update *record, Cursor old)
 		!take(data, &logged, SizeOfHeapHeader) || logged.t_hoff < SizeofHeapTupleHeader || (uint32) prefix + suffix > old.left)
 		return false;
 	clear_all_visible_if(change, record->flags & XLH_UPDATE_NEW_ALL_VISIBLE_CLEARED);
+	if (NEON_PRUNING_SETS_MAP && !set_prunable(change))
+		return false;
 	bitmap = logged.t_hoff - SizeofHeapTupleHeader;
 	body = add_tuple(change, record->new_offnum, &logged, record->new_xmax, (size_t) data->left + prefix + suffix);
 	if (body == NULL || !take(data, body, bitmap))
@@ -163,7 +167,7 @@ apply_heap_update(Change *change, bool hot)
 	{
 		HeapTupleHeader tuple = set_xmax(change, record.old_offnum, record.old_xmax, record.old_infobits_set);
 
-		if (tuple == NULL || !note_dead_tuple(change))
+		if (tuple == NULL || !set_prunable(change))
 			return false;
 		set_successor(tuple, change->first_block, record.new_offnum, hot);
 		clear_all_visible_if(change, record.flags & XLH_UPDATE_OLD_ALL_VISIBLE_CLEARED);
@@ -185,7 +189,7 @@ apply_heap_delete(Change *change)
 		return false;
 	set_successor(tuple, change->block, record.offnum, false);
 	clear_all_visible_if(change, record.flags & XLH_DELETE_ALL_VISIBLE_CLEARED);
-	return note_dead_tuple(change);
+	return set_prunable(change);
 }
 
 bool
@@ -195,7 +199,7 @@ apply_heap_lock(Change *change)
 	HeapTupleHeader tuple;
 
 	if (!take(&change->main, &record, SizeOfHeapLock) ||
-		(tuple = set_xmax(change, record.offnum, LOCKER(record), (uint8) record.infobits_set)) == NULL)
+		(tuple = set_xmax(change, record.offnum, NeonLocker(record), (uint8) record.infobits_set)) == NULL)
 		return false;
 	if (HEAP_XMAX_IS_LOCKED_ONLY(tuple->t_infomask))
 		set_successor(tuple, change->block, record.offnum, false);

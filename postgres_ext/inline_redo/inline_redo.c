@@ -7,10 +7,6 @@
 #include "inline_redo.h"
 #include "record.h"
 
-#if PG_VERSION_NUM >= 190000
-#error "compare these files with the redo routines of the new major, and run tests/integration/pageserver/test_redo_inline.py with it"
-#endif
-
 #define KIND(rmid, operation) ((rmid) << 8 | (operation))
 
 /* Fill in what the record says about the wanted page.  Full-page images are refused: computes log them only in other records. */
@@ -72,14 +68,64 @@ apply_btree_insert(Change *change)
 		take(&change->data, item, change->data.left);
 }
 
-/* Block 1 is a heap page, and block 0 its page of the visibility map.  Without checksums, as in the helper, the former keeps its LSN. */
+/* Set the bits of a heap block on its page of the visibility map.  False if this is another page. */
 static bool
-apply_all_visible(Change *change, ForkNumber fork, XLogRecPtr lsn)
+set_map_bits(Change *change, BlockNumber heap_block, uint8 flags, XLogRecPtr lsn)
 {
-	xl_heap_visible record;
-	uint32		place = change->second_block % HEAP_BLOCKS_PER_MAP_PAGE,
+	uint32		place = heap_block % HEAP_BLOCKS_PER_MAP_PAGE,
 				shift = place % 4 * BITS_PER_HEAPBLOCK;
 	uint8	   *bits = (uint8 *) PageGetContents((Page) change->page) + place / 4;
+
+	if ((*bits >> shift & VISIBILITYMAP_VALID_BITS) != flags)
+		PageSetLSN((Page) change->page, lsn);
+	*bits |= flags << shift;
+	return heap_block / HEAP_BLOCKS_PER_MAP_PAGE == change->block;
+}
+
+#if NEON_PRUNING_SETS_MAP
+static bool
+is_about_visibility(const Change *change, uint8 info)
+{
+	Cursor		main = change->main;
+	xl_heap_prune record;
+
+	return is_pruning(info) && take(&main, &record, SizeOfHeapPrune) && record.flags & XLHP_VM_ALL_VISIBLE;
+}
+
+/* Block 0 is a heap page, and block 1 its page of the visibility map.  Without checksums, only pruning moves the former's LSN. */
+static bool
+apply_all_visible(Change *change, ForkNumber fork, uint8 info, XLogRecPtr lsn)
+{
+	Cursor		main = change->main;
+	xl_heap_prune record;
+
+	if (change->makes_page || !take(&main, &record, SizeOfHeapPrune))
+		return false;
+	if (fork != MAIN_FORKNUM)
+		return change->block_id == 1 &&
+			set_map_bits(change, change->first_block, record.flags & XLHP_VM_ALL_FROZEN ? VISIBILITYMAP_VALID_BITS : VISIBILITYMAP_ALL_VISIBLE, lsn);
+	if (record.flags & (XLHP_HAS_FREEZE_PLANS | XLHP_HAS_REDIRECTIONS | XLHP_HAS_DEAD_ITEMS | XLHP_HAS_NOW_UNUSED_ITEMS))
+	{
+		if (!apply_heap_pruning(change, info))
+			return false;
+		PageSetLSN((Page) change->page, lsn);
+	}
+	change->page->pd_flags |= PD_ALL_VISIBLE;
+	change->page->pd_prune_xid = InvalidTransactionId;
+	return change->block_id == 0;
+}
+#else
+static bool
+is_about_visibility(const Change *change pg_attribute_unused(), uint8 info)
+{
+	return info == XLOG_HEAP2_VISIBLE;
+}
+
+/* Block 1 is a heap page, and block 0 its page of the visibility map.  Without checksums, as in the helper, the former keeps its LSN. */
+static bool
+apply_all_visible(Change *change, ForkNumber fork, uint8 info pg_attribute_unused(), XLogRecPtr lsn)
+{
+	xl_heap_visible record;
 
 	if (change->makes_page || !take(&change->main, &record, SizeOfHeapVisible) || record.flags & ~VISIBILITYMAP_VALID_BITS)
 		return false;
@@ -88,11 +134,9 @@ apply_all_visible(Change *change, ForkNumber fork, XLogRecPtr lsn)
 		change->page->pd_flags |= PD_ALL_VISIBLE;
 		return change->block_id == 1;
 	}
-	if ((*bits >> shift & VISIBILITYMAP_VALID_BITS) != record.flags)
-		PageSetLSN((Page) change->page, lsn);
-	*bits |= record.flags << shift;
-	return change->block_id == 0 && change->second_block / HEAP_BLOCKS_PER_MAP_PAGE == change->block;
+	return change->block_id == 0 && set_map_bits(change, change->second_block, record.flags, lsn);
 }
+#endif
 
 static bool
 apply_change(Change *change, RmgrId rmid, uint8 info)
@@ -148,8 +192,8 @@ apply_entry(const RedoRequest *request, Cursor *entries, PageHeader page, XLogRe
 		make_empty_page(page);
 	if (!page_is_sound(page) || *lsn <= PageGetLSN((Page) page))
 		return false;
-	if (header.xl_rmid == RM_HEAP2_ID && info == XLOG_HEAP2_VISIBLE)
-		return apply_all_visible(&change, request->fork, *lsn);
+	if (header.xl_rmid == RM_HEAP2_ID && is_about_visibility(&change, info))
+		return apply_all_visible(&change, request->fork, info, *lsn);
 	PageSetLSN((Page) page, *lsn);
 	return request->fork == MAIN_FORKNUM && apply_change(&change, header.xl_rmid, info);
 }

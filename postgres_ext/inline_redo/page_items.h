@@ -7,7 +7,7 @@
 #ifndef NEON_PAGE_ITEMS_H
 #define NEON_PAGE_ITEMS_H
 
-#include "postgres.h"
+#include "../majors.h"
 
 #include "access/htup_details.h"
 #include "storage/bufpage.h"

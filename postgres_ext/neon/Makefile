@@ -20,7 +20,7 @@ $(OUT)/neon.so: $(OBJECTS)
 	$(CC) $(LDFLAGS) -o $@.new $^ -lpq
 	mv -f $@.new $@
 
-$(OBJECTS_DIR)/%.o: %.c $(wildcard *.h */*.h) ../../neon_native/proxy/marks.h Makefile
+$(OBJECTS_DIR)/%.o: %.c $(wildcard *.h */*.h) ../majors.h ../../neon_native/proxy/marks.h Makefile
 	@mkdir -p $(@D)
 	$(CC) $(CPPFLAGS) $(CFLAGS) -c -o $@ $<
 

@@ -26,7 +26,7 @@ static pg_be_sasl_mech scram;
 static struct
 {
 	Port		port;
-	void	   *openssl[2];		/* fields that our build does not see (pgcompat.h); NULL without TLS */
+	void	   *openssl[2];		/* fields that our build does not see (base.h); NULL without TLS */
 }			bound;
 static char *encoded = NULL;	/* the parameter's value */
 static void *(*get_certificate) (const void *ssl);

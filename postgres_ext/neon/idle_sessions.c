@@ -11,6 +11,7 @@
 
 #include <signal.h>
 
+#include "catalog/pg_database.h"
 #include "commands/dbcommands.h"
 #include "commands/defrem.h"
 #include "miscadmin.h"
@@ -18,12 +19,6 @@
 #include "storage/proc.h"
 #include "utils/backend_status.h"
 #include "utils/lsyscache.h"
-
-#if PG_VERSION_NUM >= 160000
-#define local_backend	pgstat_get_local_beentry_by_index
-#else
-#define local_backend	pgstat_fetch_stat_local_beentry
-#endif
 
 #define POOLER_REQUEST		"asking pools to close their idle sessions" /* as compute_ctl looks for it in the log */
 
@@ -56,7 +51,7 @@ handle_request(SIGNAL_ARGS)
 
 /* Every statement comes here before it does anything, and before the client hears of it. */
 static void
-leave_pool(ParseState *state, Query *query, JumbleState *jumble)
+leave_pool(ParseState *state, Query *query, NeonJumble *jumble)
 {
 	is_in_pool = false;
 	CHECK_FOR_INTERRUPTS();
@@ -117,7 +112,7 @@ neon_close_idle_sessions(const Node *statement)
 	pgstat_clear_backend_activity_snapshot();
 	for (int i = 1; i <= pgstat_fetch_stat_numbackends(); i++)
 	{
-		const PgBackendStatus *other = &local_backend(i)->backendStatus;
+		const PgBackendStatus *other = &pgstat_get_local_beentry_by_index(i)->backendStatus;
 
 		if (other->st_backendType != B_BACKEND || other->st_databaseid != database || other->st_procpid == MyProcPid)
 			continue;

@@ -13,6 +13,7 @@
 #include "catalog/pg_type.h"
 #include "miscadmin.h"
 #include "nodes/nodeFuncs.h"
+#include "optimizer/pathnode.h"
 #include "optimizer/plancat.h"
 #include "utils/builtins.h"
 #include "utils/inval.h"
@@ -21,8 +22,6 @@
 #include "utils/rel.h"
 #include "utils/syscache.h"
 #include "utils/typcache.h"
-
-static get_relation_info_hook_type previous_get_relation_info = NULL;
 
 /* The collations that have the host's version.  ICU needs longer to tell its version than the planner for a lookup. */
 static List *current_collations = NIL;
@@ -145,7 +144,7 @@ is_outdated_index(const IndexOptInfo *info)
 }
 
 static void
-omit_outdated_indexes(PlannerInfo *root, Oid table, bool is_parent, RelOptInfo *relation)
+omit_outdated_indexes(Oid table, RelOptInfo *relation)
 {
 	static bool is_watching = false;
 	const char *rebuilds = GetConfigOption("neon_collations.rebuild_indexes", true, false);
@@ -161,13 +160,36 @@ omit_outdated_indexes(PlannerInfo *root, Oid table, bool is_parent, RelOptInfo *
 		foreach(each, relation->indexlist)
 			if (!lfirst_node(IndexOptInfo, each)->hypothetical && is_outdated_index(lfirst(each)))
 				relation->indexlist = foreach_delete_current(relation->indexlist, each);
-	if (previous_get_relation_info != NULL)
-		previous_get_relation_info(root, table, is_parent, relation);
 }
+
+#if NEON_SIMPLE_REL_HOOK
+#define relation_hook build_simple_rel_hook
+static build_simple_rel_hook_type previous_hook = NULL;
+
+static void
+plan_relation(PlannerInfo *root, RelOptInfo *relation, RangeTblEntry *entry)
+{
+	if (entry->rtekind == RTE_RELATION)
+		omit_outdated_indexes(entry->relid, relation);
+	if (previous_hook != NULL)
+		previous_hook(root, relation, entry);
+}
+#else
+#define relation_hook get_relation_info_hook
+static get_relation_info_hook_type previous_hook = NULL;
+
+static void
+plan_relation(PlannerInfo *root, Oid table, bool is_parent, RelOptInfo *relation)
+{
+	omit_outdated_indexes(table, relation);
+	if (previous_hook != NULL)
+		previous_hook(root, table, is_parent, relation);
+}
+#endif
 
 void
 neon_omit_outdated_indexes(void)
 {
-	previous_get_relation_info = get_relation_info_hook;
-	get_relation_info_hook = omit_outdated_indexes;
+	previous_hook = relation_hook;
+	relation_hook = plan_relation;
 }

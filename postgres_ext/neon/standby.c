@@ -59,7 +59,7 @@ ask_todays_password(Port *port, int status)
 		const char *detail = NULL;
 		char	   *verifier = verifier_of(port->user_name);
 
-		status = CheckSASLAuth(&pg_be_scram_mech, port, verifier, &detail);
+		status = neon_check_sasl(&pg_be_scram_mech, port, verifier, &detail);
 		if (status == STATUS_EOF)
 			proc_exit(0);
 		if (status != STATUS_OK)
@@ -100,10 +100,10 @@ neon_flush_standby(void)
 	for (int i = 0; i < NBuffers; i++)
 	{
 		BufferDesc *buffer = GetBufferDescriptor(i);
-		uint32		state = LockBufHdr(buffer);
+		uint64		state = LockBufHdr(buffer);
 		Oid			database = NeonBufferDbOid(buffer->tag);
 
-		UnlockBufHdr(buffer, state);
+		neon_unlock_buffer_header(buffer, state);
 		if (state & BM_DIRTY)
 			FlushDatabaseBuffers(database);
 	}

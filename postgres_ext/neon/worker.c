@@ -92,11 +92,7 @@ scratch_truncate(SMgrRelation reln, BlockNumber old_blocks, BlockNumber nblocks)
 {
 	ForkNumber	fork = MAIN_FORKNUM;
 
-#if PG_VERSION_NUM < 180000
 	smgrtruncate2(reln, &fork, 1, &old_blocks, &nblocks);
-#else
-	smgrtruncate(reln, &fork, 1, &old_blocks, &nblocks);
-#endif
 }
 
 static void
@@ -124,7 +120,7 @@ self_test(void)
 	if (!smgrexists(reln, MAIN_FORKNUM))
 		stop_server("the scratch relation does not exist");
 	smgrextend(reln, MAIN_FORKNUM, 0, written.data, true);
-#if PG_VERSION_NUM >= 160000
+#if NEON_ZERO_EXTEND
 	smgrzeroextend(reln, MAIN_FORKNUM, 1, 1, true);
 #else
 	smgrextend(reln, MAIN_FORKNUM, 1, written.data, true);

@@ -21,11 +21,13 @@
 #include "utils/guc.h"
 #include "utils/memutils.h"
 #include "utils/resowner.h"
-#if PG_VERSION_NUM >= 180000
+#if NEON_AIO
 #include "storage/aio.h"
 #include "storage/aio_subsys.h"
-#define InitBufferPool BufferManagerShmemInit
-#define InitBufferPoolAccess InitBufferManagerAccess
+#endif
+#if NEON_SHMEM_CALLBACKS
+#include "storage/shmem_internal.h"
+#include "storage/subsystems.h"
 #endif
 
 extern bool ignore_invalid_pages;	/* a setting without a header in 15 */
@@ -62,6 +64,18 @@ make_shared_memory(void)
 	header->magic = PGShmemMagic;
 	header->creatorPID = getpid();
 	header->totalsize = size;
+#if NEON_SHMEM_CALLBACKS
+	header->content_offset = MAXALIGN(sizeof(PGShmemHeader));
+	RegisterShmemCallbacks(&LWLockCallbacks);
+	RegisterShmemCallbacks(&XLOGShmemCallbacks);
+	RegisterShmemCallbacks(&BufferManagerShmemCallbacks);
+	RegisterShmemCallbacks(&StrategyCtlShmemCallbacks);
+	RegisterShmemCallbacks(&BufTableShmemCallbacks);
+	RegisterShmemCallbacks(&AioShmemCallbacks);
+	ShmemCallRequestCallbacks();
+	InitShmemAllocator(header);
+	ShmemInitRequested();
+#else
 	header->freeoffset = MAXALIGN(sizeof(PGShmemHeader));
 	InitShmemAccess(header);
 	InitShmemAllocation();
@@ -69,10 +83,9 @@ make_shared_memory(void)
 	InitShmemIndex();
 	XLOGShmemInit();			/* RecoveryInProgress() and the checksum setting look here */
 	InitBufferPool();
-#if PG_VERSION_NUM >= 180000
-	SetConfigOption("io_method", "sync", PGC_POSTMASTER, PGC_S_ARGV);
-	io_max_concurrency = 8;
+#if NEON_AIO
 	AioShmemInit();
+#endif
 #endif
 }
 
@@ -83,11 +96,15 @@ apply_settings(void)
 	NBuffers = BUFFERS;
 	MaxBackends = 1;
 	XLOGbuffers = 8;
-	log_min_messages = ERROR;	/* else the hook in errors.c is not called for errors */
+	neon_log_level = ERROR;		/* else the hook in errors.c is not called for errors */
 	client_min_messages = ERROR;
 	Log_destination = 0;
 	ignore_invalid_pages = true;
 	zero_damaged_pages = false;
+#if NEON_AIO
+	SetConfigOption("io_method", "sync", PGC_POSTMASTER, PGC_S_ARGV);
+	io_max_concurrency = 8;
+#endif
 }
 
 static void
@@ -99,11 +116,11 @@ become_backend(void)
 
 	ProcGlobal = &processes;
 	MyProc = &process;
-#if PG_VERSION_NUM >= 170000
+#if NEON_PROC_NUMBERS
 	MyProcNumber = 0;
 #endif
 	InitBufferPoolAccess();
-#if PG_VERSION_NUM >= 180000
+#if NEON_AIO
 	pgaio_init_backend();
 #endif
 	CurrentResourceOwner = ResourceOwnerCreate(NULL, "wal redo");

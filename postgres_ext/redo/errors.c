@@ -55,7 +55,7 @@ clean_up(void)
 	QueryCancelHoldoffCount = 0;
 	CritSectionCount = 0;
 	LWLockReleaseAll();
-#if PG_VERSION_NUM < 160000
+#if !NEON_OWNER_ABORTS_IO
 	AbortBufferIO();			/* later, ResourceOwnerRelease does it */
 #endif
 	UnlockBuffers();

@@ -15,19 +15,9 @@
 #include "catalog/pg_control.h"
 #include "catalog/storage_xlog.h"
 #include "storage/bufmgr.h"
+#include "storage/fsm_internals.h"
 #include "storage/smgr.h"
 #include "utils/memutils.h"
-#if PG_VERSION_NUM >= 180000
-#include "storage/fsm_internals.h"
-#endif
-
-#if PG_VERSION_NUM >= 170000
-#define NO_BACKEND INVALID_PROC_NUMBER
-#define close_all_relations smgrdestroyall
-#else
-#define NO_BACKEND InvalidBackendId
-#define close_all_relations smgrcloseall
-#endif
 
 /* pages between two clearings of the table of open relations */
 #define PAGES_PER_CLEARING 1024
@@ -71,7 +61,7 @@ void
 forget_pages(void)
 {
 	drop_buffers();
-	close_all_relations();
+	smgrdestroyall();
 	MemoryContextReset(page_context);
 }
 
@@ -89,7 +79,7 @@ copy_target(char *to)
  * shared statistics.  So there nothing is ever read: each block that a record
  * may touch is put into the buffer pool beforehand.
  */
-#if PG_VERSION_NUM >= 180000
+#if NEON_AIO
 static void
 put_into_pool(RelFileLocator rlocator, ForkNumber fork, BlockNumber blk, const char *page)
 {
@@ -145,7 +135,12 @@ offer_other_blocks(const DecodedXLogRecord *record, int target_id)
 			offer_heap_maps(block);
 	}
 }
+#else
+#define offer_target() ((void) 0)
+#define offer_other_blocks(record, target_id) ((void) 0)
+#endif
 
+#if NEON_INPLACE_MESSAGES
 /* The invalidation messages of an in-place update have nobody to go to. */
 static void
 drop_messages(DecodedXLogRecord *record)
@@ -159,8 +154,6 @@ drop_messages(DecodedXLogRecord *record)
 	}
 }
 #else
-#define offer_target() ((void) 0)
-#define offer_other_blocks(record, target_id) ((void) 0)
 #define drop_messages(record) ((void) 0)
 #endif
 
@@ -356,7 +349,7 @@ redo_record(int target_id)
 	drop_messages(decoded);
 	RmgrTable[decoded->header.xl_rmid].rm_redo(reader);
 	if (target.fork == VISIBILITYMAP_FORKNUM)
-		DropRelationBuffers(smgropen(target.rlocator, NO_BACKEND), forks, lengthof(forks), from);
+		DropRelationBuffers(smgropen(target.rlocator, NEON_NO_BACKEND), forks, lengthof(forks), from);
 }
 
 /* The id of the target in the record, -1 when it is implied. */
@@ -489,5 +482,5 @@ redo_page(const PageRequest *request, const char *body, bool verify, PageAnswer 
 		snprintf(answer->page, BLCKSZ, "the records need an existing page, and none was given");
 	}
 	if (++served % PAGES_PER_CLEARING == 0)
-		close_all_relations();
+		smgrdestroyall();
 }

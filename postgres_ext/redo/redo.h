@@ -18,25 +18,16 @@
 #ifndef NEON_REDO_H
 #define NEON_REDO_H
 
-#include "postgres.h"
+#include "../majors.h"
 
 #include "access/rmgr.h"
 #include "access/xlog_internal.h"
 #include "access/xlogreader.h"
 #include "storage/block.h"
 #include "storage/bufpage.h"
-#if PG_VERSION_NUM >= 160000
-#include "storage/relfilelocator.h"
-#else
-#include "storage/relfilenode.h"
-#endif
-
-#if PG_VERSION_NUM < 150000 || PG_VERSION_NUM >= 190000
-#error "the redo helper is written for Postgres 15 to 18"
-#endif
 
 /* 16 renamed RelFileNode and its fields; the names of 16 are used here */
-#if PG_VERSION_NUM < 160000
+#if !NEON_LOCATORS
 typedef RelFileNode RelFileLocator;
 #define rlocator rnode
 #define spcOid spcNode

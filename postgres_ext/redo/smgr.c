@@ -16,12 +16,6 @@
 
 #include "storage/smgr.h"
 
-#if PG_VERSION_NUM >= 160000
-typedef void PageBuffer;
-#else
-typedef char PageBuffer;
-#endif
-
 TargetPage	target;
 char		up_to_date_page[BLCKSZ];
 
@@ -72,7 +66,7 @@ one_nblocks(SMgrRelation relation, ForkNumber fork)
 
 /* mdextend, and mdwrite before 17 */
 static void
-one_write(SMgrRelation relation, ForkNumber fork, BlockNumber blk, const PageBuffer *buffer, bool skip_fsync)
+one_write(SMgrRelation relation, ForkNumber fork, BlockNumber blk, const void *buffer, bool skip_fsync)
 {
 	(void) skip_fsync;
 	if (is_target(relation, fork, blk))
@@ -88,7 +82,7 @@ one_writeback(SMgrRelation relation, ForkNumber fork, BlockNumber blk, BlockNumb
 	(void) nblocks;
 }
 
-#if PG_VERSION_NUM >= 170000
+#if NEON_VECTORED
 static bool
 one_prefetch(SMgrRelation relation, ForkNumber fork, BlockNumber blk, int nblocks)
 {
@@ -130,13 +124,13 @@ one_prefetch(SMgrRelation relation, ForkNumber fork, BlockNumber blk)
 }
 
 static void
-one_read(SMgrRelation relation, ForkNumber fork, BlockNumber blk, PageBuffer *buffer)
+one_read(SMgrRelation relation, ForkNumber fork, BlockNumber blk, void *buffer)
 {
 	memcpy(buffer, is_target(relation, fork, blk) ? target.page : up_to_date_page, BLCKSZ);
 }
 #endif
 
-#if PG_VERSION_NUM >= 180000
+#if NEON_AIO
 static uint32
 one_maxcombine(SMgrRelation relation, ForkNumber fork, BlockNumber blk)
 {
@@ -167,16 +161,16 @@ static const Slot slots[] = {
 	{"mdexists", one_exists},
 	{"mdunlink", not_expected},
 	{"mdextend", one_write},
-#if PG_VERSION_NUM >= 160000
+#if NEON_ZERO_EXTEND
 	{"mdzeroextend", not_expected},
 #endif
 	{"mdprefetch", one_prefetch},
-#if PG_VERSION_NUM >= 180000
+#if NEON_AIO
 	{"mdmaxcombine", one_maxcombine},
 #endif
-#if PG_VERSION_NUM >= 170000
+#if NEON_VECTORED
 	{"mdreadv", one_readv},
-#if PG_VERSION_NUM >= 180000
+#if NEON_AIO
 	{"mdstartreadv", not_expected},
 #endif
 	{"mdwritev", one_writev},
@@ -188,10 +182,10 @@ static const Slot slots[] = {
 	{"mdnblocks", one_nblocks},
 	{"mdtruncate", not_expected},
 	{"mdimmedsync", not_expected},
-#if PG_VERSION_NUM >= 170000
+#if NEON_VECTORED
 	{"mdregistersync", one_registersync},
 #endif
-#if PG_VERSION_NUM >= 180000
+#if NEON_AIO
 	{"mdfd", not_expected},
 #endif
 };

@@ -3,7 +3,7 @@
  * length: a right CRC says that the bytes are what was written, not that they
  * make sense.
  */
-#include "postgres.h"
+#include "../majors.h"
 
 #include "access/heapam_xlog.h"
 #include "access/rmgr.h"
@@ -13,10 +13,6 @@
 
 #include "cursor.h"
 #include "record.h"
-
-#if PG_VERSION_NUM < 150000 || PG_VERSION_NUM >= 190000
-#error "the WAL decoder knows the records of Postgres 15 to 18"
-#endif
 
 /* RelFileNode (15) and RelFileLocator (16 and later) are the same three words. */
 typedef struct RelationId
@@ -239,11 +235,7 @@ imply_for_truncate(const uint8_t *raw, ParsedRecord *parsed)
 	if (parsed->main_len < sizeof(truncate))
 		return;
 	memcpy(&truncate, raw + parsed->main_off, sizeof(truncate));
-#if PG_VERSION_NUM >= 160000
-	memcpy(&relation, &truncate.rlocator, sizeof(relation));
-#else
-	memcpy(&relation, &truncate.rnode, sizeof(relation));
-#endif
+	memcpy(&relation, &NeonTruncated(truncate), sizeof(relation));
 	if ((truncate.flags & SMGR_TRUNCATE_VM) && truncate.blkno % HEAP_BLOCKS_PER_MAP_PAGE != 0)
 		imply_map_page(parsed, &relation, truncate.blkno);
 }

@@ -1,7 +1,7 @@
 /*
  * The part of a long record that nobody reads.  See unread.h.
  */
-#include "postgres.h"
+#include "../majors.h"
 
 #include "access/rmgr.h"
 #include "access/xact.h"
@@ -67,13 +67,8 @@ find_invalidations(const Beginning *record, uint32_t main_off)
 		at += sizeof(xl_xact_dbinfo);
 	if (xinfo & XACT_XINFO_HAS_SUBXACTS)
 		at = skip_list(record, at, sizeof(TransactionId));
-#if PG_VERSION_NUM >= 160000
 	if (xinfo & XACT_XINFO_HAS_RELFILELOCATORS)
-		at = skip_list(record, at, sizeof(RelFileLocator));
-#else
-	if (xinfo & XACT_XINFO_HAS_RELFILENODES)
-		at = skip_list(record, at, sizeof(RelFileNode));
-#endif
+		at = skip_list(record, at, sizeof(NeonLocator));
 	if (xinfo & XACT_XINFO_HAS_DROPPED_STATS)
 		at = skip_list(record, at, sizeof(xl_xact_stats_item));
 	return at;

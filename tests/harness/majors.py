@@ -1,8 +1,9 @@
 """Run a module with a choice of Postgres majors: ``python -m tests.harness.majors [--conda] 15,17,18 MODULE [ARGS...]``.
 
-The major of this machine's Debian release is its package. The others are conda-forge's builds, installed with micromamba below
-build/majors. The module gets NEON_PG_DISTRIB_DIR and NEON_LIB_DIR with exactly the chosen majors; tests of one major take
-the newest. With ``--conda`` all are conda-forge's: pg_upgrade needs majors of the same round of minor releases.
+The major of this machine's Debian release is its package. The others are installed below build/majors: conda-forge's builds,
+or Debian experimental's of an unreleased major. The module gets NEON_PG_DISTRIB_DIR and NEON_LIB_DIR with exactly the chosen
+majors; tests of one major take the newest. With ``--conda`` the machine's package is not used: pg_upgrade needs majors of the
+same round of minor releases.
 In place of the majors, ``cassert`` or ``lto`` takes this machine's major, compiled as tests/harness/server_builds.py says.
 """
 
@@ -13,7 +14,7 @@ import sys
 from pathlib import Path
 
 from debian_images.shell import UserError, locked, say, sh
-from neon_services.ground.postgres_majors import MAJORS
+from neon_services.ground.postgres_majors import MAJORS, NEWEST_RELEASED
 from tests.harness import server_builds
 from tests.oracles.suites.other_release import RELEASES
 from tests.support.debian_sources import download_source
@@ -23,12 +24,19 @@ STORE = REPOSITORY / "build" / "majors"
 DEBIAN = Path("/usr/lib/postgresql")
 #: The solver may otherwise take an old sqlite, whose library replaces the one that PostGIS needs.
 _POSTGIS = ("postgis", "sqlite>=3.40")
+#: What Debian 13's pg_cron needs to compile with later majors.
+_CRON_EDITS = (
+    (18, "/PortalRun(/s/isTopLevel, true,/isTopLevel,/"),
+    (19, 's/-std=c99/-std=gnu11/; s/-Werror//; s/, SIG_IGN/, PG_SIG_IGN/; /^#include "postgres.h"/a #include "storage/fd.h"'),
+)
 
 
 def install(major: int, *, conda: bool = False) -> tuple[Path, Path]:
     """The directory of a major's server, and the one for our libraries. Raises UserError."""
     if not conda and (DEBIAN / str(major) / "bin/postgres").exists():
         return DEBIAN / str(major), REPOSITORY / f"build/lib/pg{major}"
+    if major > NEWEST_RELEASED:
+        return _install_unreleased(major)
     prefix, packages = STORE / f"conda-{major}", [f"postgresql={major}", "pgvector"]
     if major >= 17:  # the PostGIS of older majors needs an outdated minor release
         packages += _POSTGIS
@@ -42,6 +50,18 @@ def install(major: int, *, conda: bool = False) -> tuple[Path, Path]:
         _build_cron(prefix, major)
         (prefix / "has-cron").touch()
     return prefix, prefix / "neon"
+
+
+def _install_unreleased(major: int) -> tuple[Path, Path]:
+    root = STORE / f"experimental-{major}"
+    server = root / f"usr/lib/postgresql/{major}"
+    if not (root / "complete").exists():
+        if root.exists():
+            shutil.rmtree(root)
+        server_builds.unpack_experimental(major, root)
+        _build_cron(server, major)
+        (root / "complete").touch()
+    return server, root / "neon"
 
 
 def install_from_source(major: int, variant: str) -> tuple[Path, Path]:
@@ -64,11 +84,11 @@ def install_from_conda(prefix: Path, packages: list[str], *options: str) -> None
 
 
 def _build_cron(prefix: Path, major: int) -> None:
-    """conda-forge has no pg_cron, which every test of an owner preloads."""
+    """Every test of an owner preloads pg_cron, which these servers lack."""
     with download_source("pg-cron", "trixie") as archive:
         sh("tar", "-xf", archive, "-C", archive.parent, "--strip-components=1")
-        if major >= 18:  # this release of pg_cron passes an argument that PortalRun() has lost
-            sh("sed", "-i", "/PortalRun(/s/isTopLevel, true,/isTopLevel,/", archive.parent / "src/pg_cron.c")
+        for edit in (edit for since, edit in _CRON_EDITS if major >= since):
+            sh("sed", "-i", edit, archive.parent / "src/pg_cron.c", archive.parent / "Makefile")
         variables = [f"PG_CONFIG={prefix}/bin/pg_config", "CC=cc", "CFLAGS=-fPIC", "with_llvm=no"]
         sh("make", "-C", archive.parent, "install", *variables)
 

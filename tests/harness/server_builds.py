@@ -1,4 +1,4 @@
-"""Postgres built from Debian's source with other options than Debian's, for tests only.
+"""Servers for tests only: Debian's build of an unreleased major, and Debian's source built with other options.
 
 ``cassert``: the server's assertions check what our libraries do inside it, and its headers turn on those of our libraries.
 ``lto``: the compiler flags of Ubuntu 24.04, whose link-time optimization moves and inlines functions across source files.
@@ -6,10 +6,11 @@
 
 import os
 import platform
+import tempfile
 from pathlib import Path
 
 from debian_images.shell import say, sh
-from tests.support.debian_sources import download_source
+from tests.support.debian_sources import download_source, source_lists
 
 _OPTIONS = ("--with-ssl=openssl", "--with-icu", "--with-lz4", "--with-zstd", "--without-readline")
 _RELRO = "-Wl,-z,relro -Wl,-z,now"  # as in Debian's build: the library finds the server's imports in read-only data
@@ -33,3 +34,28 @@ def build(major: int, variant: str, prefix: Path) -> None:
         sh(*in_source, "tar", "-xf", archive, "--strip-components=1")
         sh(*in_source, "./configure", f"--prefix={prefix}", *_OPTIONS, *VARIANTS[variant])
         sh(*in_source, "make", f"-j{os.cpu_count()}", "install-world-bin")
+
+
+def unpack_experimental(major: int, root: Path) -> None:
+    """Unpack Debian experimental's server with all that it depends on, and make it run from there. Raises UserError.
+
+    It needs a newer C library than this machine has, so each program gets the loader and the libraries below ``root``.
+    """
+    say(f"unpacking Postgres {major} from Debian experimental")
+    with tempfile.TemporaryDirectory() as directory:
+        lists = source_lists(Path(directory), "testing", "experimental", kind="deb")
+        (pins := Path(directory, "pins")).write_text(f"Package: src:postgresql-{major}\nPin: release *\nPin-Priority: 990\n")
+        apt = ["env", "-C", directory, "apt-get", *lists, "-oDir::State::status=/dev/null", f"-oDir::Etc::Preferences={pins}"]
+        sh(*apt, "-y", "install", "--download-only", "--no-install-recommends", f"postgresql-{major}-jit")
+        sh(*apt, "download", f"postgresql-server-dev-{major}", "libpq-dev")  # without their compilers
+        root.mkdir(parents=True)
+        for package in Path(directory).rglob("*.deb"):
+            sh("dpkg-deb", "--extract", package, root)
+    libraries = root / f"usr/lib/{os.uname().machine}-linux-gnu"
+    (loader,) = libraries.glob("ld-linux*")
+    server = root / f"usr/lib/postgresql/{major}"
+    for program in (*server.glob("bin/*"), *server.glob("lib/pgxs/src/test/[ir]*/*")):
+        if not program.read_bytes().startswith(b"#!"):
+            sh("patchelf", "--set-interpreter", loader, "--force-rpath", "--set-rpath", libraries, program)
+    # Libraries are compiled with this machine's C headers, which may not declare these functions.
+    sh("sed", "-i", "-E", r"s/(HAVE_DECL_STRLC(PY|AT)) 1/\1 0/", root / f"usr/include/postgresql/{major}/server/pg_config.h")

@@ -12,23 +12,24 @@ from debian_images.shell import UserError, built_once, say, sh
 _UNPACKED = Path(__file__).resolve().parents[2] / "build/suites/sources"
 
 
-def source_lists(directory: Path, release: str | None = None) -> list[str]:
-    """Options that make apt know the source packages of a release, by default this machine's, whose own lists stay."""
+def source_lists(directory: Path, *releases: str, kind: str = "deb-src") -> list[str]:
+    """Options that make apt know the source packages of releases, by default this machine's, whose own lists stay."""
     own = platform.freedesktop_os_release()["VERSION_CODENAME"]
     targets = sh("apt-get", "indextargets", "--format", "$(REPO_URI) $(RELEASE) $(COMPONENT)", "Created-By: Packages").stdout
     # updates for security first: a mirror of the main archive may lag behind
     lines = {
-        f"{uri} {suite.replace(own, release or own)} {component}"
+        f"{uri} {suite.replace(own, release)} {component}"
+        for release in releases or [own]
         for uri, suite, component in (line.split() for line in targets.splitlines() if f" {own}" in line)
-        if release != "sid" or suite == own  # sid has no suites of updates
+        if release not in ("testing", "sid", "experimental") or suite == own  # these get no updates of their own
     }
     keys = "/usr/share/keyrings/debian-archive-keyring.gpg"
     (directory / "sources.list").write_text(
-        "".join(f"deb-src [signed-by={keys}] {line}\n" for line in sorted(lines, key=lambda line: "security" not in line))
+        "".join(f"{kind} [signed-by={keys}] {line}\n" for line in sorted(lines, key=lambda line: "security" not in line))
     )
     (directory / "lists/partial").mkdir(parents=True)
     options = {"Dir::Etc::SourceList": directory / "sources.list", "Dir::Etc::SourceParts": "/dev/null",
-               "Dir::State::Lists": directory / "lists", "APT::Sandbox::User": "root"}  # fmt: skip
+               "Dir::State::Lists": directory / "lists", "Dir::Cache": directory, "APT::Sandbox::User": "root"}  # fmt: skip
     apt = ["-q", *(f"-o{name}={value}" for name, value in options.items())]
     sh("apt-get", *apt, "update")
     return apt

@@ -241,7 +241,7 @@ def main() -> int:
     arguments = parser.parse_args()
     os.environ["PGBENCH_RANDOM_SEED"] = str(arguments.seed)  # for the workload, too
     with stock_postgres(arguments.pg_bin_dir) as server:
-        pg_major = int(server.run("postgres", "--version").split()[2].split(".")[0])
+        pg_major = int(server.run("postgres", "--version").split()[2][:2])
         before = make_cluster(server, arguments.rows)
         report, (tried, noticed) = asyncio.run(verify_cluster(server, before, pg_major, seed=arguments.seed))
     print(f"Postgres {pg_major}, seed {arguments.seed}: {report}")

@@ -117,7 +117,7 @@ class _Stream:
         self._continue_record(header, page)
 
     def _continue_record(self, header: framing.PageHeader, page: int) -> None:
-        if header.info & framing.XLP_FIRST_IS_OVERWRITE_CONTRECORD:
+        if header.overwrites:
             self._record_lsn = None
             self._tail = 0
         elif header.info & framing.XLP_FIRST_IS_CONTRECORD:

@@ -6,6 +6,7 @@ from psycopg import sql
 
 from neon_services.compute.catalog.privileges import reaches_host
 from neon_services.compute.sessions import ChangeRefused, Session, column, execute, exists
+from neon_services.ground.postgres_majors import postgres_major
 from neon_services.protocols.catalogs import Change
 from neon_services.protocols.personal_logins import PREFIX
 
@@ -21,7 +22,6 @@ _FORGOTTEN = (
     " AND NOT EXISTS (SELECT FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid)"
     " AND NOT EXISTS (SELECT FROM pg_stat_activity WHERE usesysid = r.oid)"
 )
-_GRANTORS_COUNT_FROM = 160000
 
 
 async def renew(session: Session, change: Change) -> None:
@@ -36,7 +36,7 @@ async def renew(session: Session, change: Change) -> None:
     if not await exists(session, _ROLE, name):
         await execute(session, "CREATE ROLE {}", name)
     for former, grantor in await (await session.execute(_MEMBERSHIPS, (name,))).fetchall():
-        if session.info.server_version < _GRANTORS_COUNT_FROM:
+        if not postgres_major(session.info.server_version // 10000).roles_need_admin_option:
             await execute(session, "REVOKE {} FROM {}", former, name)
         else:
             await execute(session, "REVOKE {} FROM {} GRANTED BY {} CASCADE", former, name, grantor)

@@ -9,6 +9,8 @@ import logging
 import psycopg
 from psycopg import sql
 
+from neon_services.ground.postgres_majors import postgres_major
+
 log = logging.getLogger(__name__)
 
 Session = psycopg.AsyncConnection[tuple[object, ...]]
@@ -23,8 +25,6 @@ GRANTABLE_ROLES = (
     *("pg_monitor", "pg_read_all_settings", "pg_read_all_stats", "pg_stat_scan_tables"),
 )
 _GRANTABLE = sql.SQL(", ").join(map(sql.Identifier, GRANTABLE_ROLES))
-#: Owners of the first releases got CREATEROLE only from this version on.
-_ALWAYS_HAD_CREATEROLE = 160000
 
 
 async def ensure_privileges(session: Session, privileged_role: str, *, create: bool = True) -> None:
@@ -59,7 +59,7 @@ async def _upgrade_owners(session: Session, privileged_role: str) -> None:
     )
     owners = {str(name): replicates for name, replicates in await (await session.execute(query, (privileged_role,))).fetchall()}
     log.info("giving the privileges of owners to %s and its %d members", privileged_role, len(owners))
-    if session.info.server_version < _ALWAYS_HAD_CREATEROLE:
+    if not postgres_major(session.info.server_version // 10000).roles_need_admin_option:  # the first releases withheld it there
         for name in (privileged_role, *owners):
             await session.execute(sql.SQL("ALTER ROLE {} CREATEROLE").format(sql.Identifier(name)))
     for name, replicates in owners.items():
@@ -74,7 +74,7 @@ async def keep_managing_roles(session: Session, privileged_role: str, old_major:
 
     From Postgres 16 on, CREATEROLE needs ADMIN OPTION on a role, and owners have no superuser to ask.
     """
-    if old_major * 10000 >= _ALWAYS_HAD_CREATEROLE:
+    if postgres_major(old_major).roles_need_admin_option:
         return
     query = (
         "SELECT r.rolname FROM pg_catalog.pg_roles r, pg_catalog.pg_roles privileged WHERE privileged.rolname = %s"

@@ -88,7 +88,9 @@ async def take_over(outside: Outside, change: Change, *, has_arrived: bool = Fal
     if ledger.timeline not in change.own_timelines:
         if await exists(session, "FROM pg_subscription"):  # the connection string has the publisher's password
             await outside.roll_back_blockers(session, "pg_subscription")
-            await session.execute("UPDATE pg_subscription SET subconninfo = %s", (f"host={NOWHERE}",))
+            await session.execute(  # one without a string uses a foreign server, which is cut off below
+                "UPDATE pg_subscription SET subconninfo = %s WHERE subconninfo IS NOT NULL", (f"host={NOWHERE}",)
+            )
         ledger = await outside.give_up(ledger)
     return await outside.take_back(ledger, change.own_timelines)  # the data may be the branch's own, and come back from a copy
 

@@ -33,7 +33,7 @@ from neon_services.protocols.follow import PLAIN_ROLE, SUPERUSER_FILE
 from neon_services.protocols.open_transactions import OPEN_TRANSACTIONS, OpenTransactions
 from neon_services.protocols.packed_statistics import unpack
 from neon_services.protocols.replication_slots import Slot, slots_of, snapshots_of
-from neon_services.protocols.slru_pages import LAZY_KIND_FACTOR, LAZY_XACT, SLRU_DIRECTORIES
+from neon_services.protocols.slru_pages import LAZY_KIND_FACTOR, LAZY_XACT, SLRU_DIRECTORIES, segment_path
 from neon_services.wal.control_data import ControlFile
 from neon_services.wal.first_checkpoint import FirstCheckpoint, make_first_checkpoint, parse_previous_lsn
 from neon_services.wal.standby_start import make_standby_start
@@ -142,8 +142,8 @@ def build_data_directory(
     for name, content in (members.files | snapshots_of(members.files)).items():
         _write(path / _placed(name), unpack(name, content))
     _place_large_files(path)
-    _pad_slrus(path, start)
-    _place_lazy_segments(path, members.lazy_xact)
+    _pad_slrus(path, start, major)
+    _place_lazy_segments(path, members.lazy_xact, major)
     _write(path / CONTROL_FILE, [start.control.to_bytes()])
     for name, writes in start.segments.items():
         _write_sparse(path / WAL_DIRECTORY / name, start.control.xlog_seg_size, writes)
@@ -212,7 +212,7 @@ def _needed_settings(files: dict[str, bytes], control: ControlFile, major: int) 
         needed["max_replication_slots"] = len(slots) + _PROPOSER_SLOTS
         setting = postgres_major(major).origins_setting
         needed[setting] = max(int(needed.get(setting, 0)), origins)
-    if any(slot.is_logical for slot in slots):
+    if any(slot.is_logical for slot in slots) and not postgres_major(major).decodes_on_demand:
         needed["wal_level"] = "logical"
     return needed
 
@@ -348,10 +348,10 @@ def _write_sparse(path: Path, size: int, writes: list[tuple[int, bytes]]) -> Non
         os.close(descriptor)
 
 
-def _pad_slrus(path: Path, start: FirstCheckpoint) -> None:
+def _pad_slrus(path: Path, start: FirstCheckpoint, major: int) -> None:
     """Extend the SLRUs with zeros, because startup reads the pages of the next xid and multixact, which must exist."""
-    for directory, page in start.slru_pages().items():
-        name = path / directory / f"{page // 32:04X}"
+    for directory, page in start.slru_pages(major).items():
+        name = path / segment_path(directory, page // 32, major)
         size = (page % 32 + 1) * block_map.BLOCK_SIZE
         descriptor = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -361,7 +361,7 @@ def _pad_slrus(path: Path, start: FirstCheckpoint) -> None:
             os.close(descriptor)
 
 
-def _place_lazy_segments(path: Path, numbers: bytes) -> None:
+def _place_lazy_segments(path: Path, numbers: bytes, major: int) -> None:
     """Create the placeholders that the library replaces (cache/reading/old_segments.c).
 
     Links are faster to make than files.
@@ -373,7 +373,7 @@ def _place_lazy_segments(path: Path, numbers: bytes) -> None:
         kind, segment = divmod(number, LAZY_KIND_FACTOR)
         if kind >= len(SLRU_DIRECTORIES):
             raise ProtocolViolation(f"{LAZY_XACT} in the basebackup names the unknown SLRU {kind}")
-        name = f"{path}/{SLRU_DIRECTORIES[kind]}/{segment:04X}"
+        name = f"{path}/{segment_path(SLRU_DIRECTORIES[kind], segment, major)}"
         if place % _LINKS_MAX:
             os.link(original, name)
         else:

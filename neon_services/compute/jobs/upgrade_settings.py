@@ -13,7 +13,7 @@ from neon_services.wal.control_data import ControlFile
 _PRELOAD = "shared_preload_libraries"
 _TAKEN = frozenset({"session_preload_libraries", "dynamic_library_path", "extension_control_path", "max_stack_depth"})
 _CONNECTIONS = 100
-_LOCKS = 64  # Postgres's default, for each connection
+_LOCKS = 64  # for each connection; a major with a higher default needs that much more for the same room
 _SPARE_ORIGINS = 10
 _FIXED = {
     "listen_addresses": "",
@@ -55,5 +55,7 @@ def server_settings(major: int, counts: Counts, control: ControlFile | None = No
         "max_connections": str(connections),
         "max_prepared_transactions": str(control.max_prepared_xacts if control else 0),
         # pg_dump locks all tables of a database at once, and a restore also their indexes, types and TOAST tables
-        "max_locks_per_transaction": str(locks + 2 * counts.relations // connections),
+        "max_locks_per_transaction": str(
+            (locks + 2 * counts.relations // connections) * postgres_major(major).locks_per_transaction // _LOCKS
+        ),
     }

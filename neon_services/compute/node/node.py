@@ -520,6 +520,7 @@ class ComputeNode:
             pgdata=self.options.pgdata,
             connstr_port=self.options.connstr_port,
             system_settings=self._system_settings,
+            major=self.pg_version // 10000,
             needed=self.directory.needed_settings if self.directory else {},
             privileged_role=self.options.privileged_role,
             disk_bytes=shutil.disk_usage(self.options.pgdata.parent).total,

@@ -34,10 +34,10 @@ _STATUS_LINE = 7
 def server_version(binary: str) -> int:
     """Return the version of a server binary, like 150020. Raises ConfigError when it is none."""
     text = server_version_text(binary)
-    match = re.search(r"(\d+)\.(\d+)", text)
+    match = re.search(r"(\d+)(?:\.(\d+)|rc|beta)", text)
     if not match:
         raise ConfigError(f"--pgbin: {binary} --version printed {text!r}, which cannot be parsed")
-    return int(match[1]) * 10000 + int(match[2])
+    return int(match[1]) * 10000 + int(match[2] or 0)
 
 
 class PostgresProcess:

@@ -13,6 +13,7 @@ from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
+from neon_services.pageserver.timeline.slru import first_member
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols import slru_pages as slru
 
@@ -112,14 +113,18 @@ class _Transactions:
         return (await self._page(keys.CLOG, number))[within // 4] >> 2 * (within % 4) & 3 == slru.XID_COMMITTED
 
     async def _first_member(self, multixact: int) -> int:
-        number, within = divmod(multixact, slru.MULTIXACT_OFFSETS_PER_PAGE)
-        return int(struct.unpack_from("<I", await self._page(keys.MULTIXACT_OFFSETS, number), 4 * within)[0])
+        try:
+            return await first_member(self._timeline, multixact, self._lsn)
+        except MissingKey:
+            return 0
 
     async def _updater(self, multixact: int) -> int:
         """The member that has updated or deleted the row; 0 when all have only locked it."""
         first, end = await self._first_member(multixact), await self._first_member((multixact + 1 & _MASK32) or 1)
         for offset in range(first, first + min(end - first & _MASK32, _MEMBERS_MAX)):
-            number, within = divmod(offset & _MASK32, slru.MULTIXACT_MEMBERS_PER_PAGE)
+            number, within = divmod(
+                offset & slru.last_multixact_offset(self._timeline.pg_version), slru.MULTIXACT_MEMBERS_PER_PAGE
+            )
             group, member = divmod(within, slru.MULTIXACT_MEMBERS_PER_GROUP)
             page, at = await self._page(keys.MULTIXACT_MEMBERS, number), group * slru.MULTIXACT_GROUP_SIZE
             if page[at + member] > _LAST_LOCK_STATUS:

@@ -1,6 +1,6 @@
 """The checkpoint value: what a compute that starts at an LSN must know (next xid, next oid, ...), kept up to date from WAL.
 
-Layout: Postgres's CheckPoint struct, 88 bytes little-endian, the same offsets in all majors. Some fields mean something else
+Layout: Postgres's CheckPoint struct, as the timeline's major has it. Some fields mean something else
 than in Postgres: ``redo`` is the end of the record after a shutdown checkpoint and 0 after an online one;
 ``newestCommitTsXid`` follows ``nextXid``. Commit timestamps are kept exactly when ``oldestCommitTsXid`` is not 0.
 
@@ -18,13 +18,16 @@ from neon_services.ground.lsn import Lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.layers.values import run_starts
-from neon_services.wal.control_data import CHECKPOINT_SIZE, CheckPoint
+from neon_services.wal.control_data import CHECKPOINT_SIZE, WIDE_CHECKPOINT_SIZE, CheckPoint
 
 FIRST_NORMAL_XID = 3
 XID, MULTIXACT, MULTIXACT_OFFSET = range(3)  #: the counters that ``advance`` moves
-_REDO, _WAL_LEVEL, _NEXT_XID, _NEXT_OID, _NEXT_MULTI, _NEXT_MULTI_OFFSET = 0, 20, 24, 32, 36, 40
-_OLDEST_XID, _OLDEST_XID_DB, _OLDEST_MULTI, _OLDEST_MULTI_DB, _OLDEST_ACTIVE_XID = 44, 48, 52, 56, 80
-_OLDEST_COMMIT_TS_XID, _NEWEST_COMMIT_TS_XID = 72, 76
+# In memory the struct is always the wide one.
+_REDO, _WAL_LEVEL, _LOGICAL_DECODING, _NEXT_XID, _NEXT_OID, _NEXT_MULTI, _NEXT_MULTI_OFFSET = 0, 20, 24, 32, 40, 44, 48
+_OLDEST_XID, _OLDEST_XID_DB, _OLDEST_MULTI, _OLDEST_MULTI_DB, _OLDEST_ACTIVE_XID = 56, 60, 64, 68, 88
+_OLDEST_COMMIT_TS_XID, _NEWEST_COMMIT_TS_XID = 80, 84
+#: Which of its words each stored struct has. The narrow one lacks the offset's high half, so that the offset wraps around.
+_STORED_WORDS = {CHECKPOINT_SIZE: np.r_[0:6, 8:13, 14:18, 7, 18:24], WIDE_CHECKPOINT_SIZE: np.r_[0:24]}
 _U32, _U64 = struct.Struct("<I"), struct.Struct("<Q")
 _MASK32 = 0xFFFF_FFFF
 
@@ -33,15 +36,16 @@ class CheckpointState:
     """A CheckPoint that follows WAL. ``dirty`` says that it changed since ``take``."""
 
     def __init__(self, value: bytes) -> None:
-        if len(value) != CHECKPOINT_SIZE:
-            raise CorruptionError(f"the checkpoint value has {len(value)} bytes instead of {CHECKPOINT_SIZE}")
-        self._bytes = bytearray(value)
+        if len(value) not in _STORED_WORDS:
+            raise CorruptionError(f"the checkpoint value has {len(value)} bytes, which is the size in no major")
+        self._bytes, self._stored = bytearray(WIDE_CHECKPOINT_SIZE), _STORED_WORDS[len(value)]
+        np.frombuffer(self._bytes, "<u4")[self._stored] = np.frombuffer(value, "<u4")
         self.dirty = False
 
     def take(self) -> bytes:
         """Return the checkpoint's bytes, and clear ``dirty``."""
         self.dirty = False
-        return bytes(self._bytes)
+        return np.frombuffer(self._bytes, "<u4").take(self._stored).tobytes()
 
     def _u32(self, offset: int) -> int:
         return _U32.unpack_from(self._bytes, offset)[0]
@@ -77,7 +81,8 @@ class CheckpointState:
 
     @property
     def next_multi_offset(self) -> int:
-        return self._u32(_NEXT_MULTI_OFFSET)
+        """It goes on counting where a narrow offset wraps around."""
+        return _U64.unpack_from(self._bytes, _NEXT_MULTI_OFFSET)[0]
 
     @property
     def oldest_xid(self) -> int:
@@ -119,12 +124,13 @@ class CheckpointState:
     def advance(self, rows: RowBuilder, seen: np.ndarray) -> None:
         """Advance the counters, and put the value at each LSN at which one of them moves.
 
-        A row of ``seen`` has an ``lsn``, a ``counter`` and a ``value``: an xid in use, or the next multixact or offset.
+        A row of ``seen`` has an ``lsn``, a ``counter`` and a ``value``: an xid in use, or the next multixact or offset,
+        each as its low 32 bits.
         """
         if not len(seen):
             return
         next_xid, counter = self.next_xid, seen["counter"].astype(np.intp)
-        current = np.array([next_xid & _MASK32, self.next_multi, self.next_multi_offset], np.uint32)
+        current = np.array([next_xid & _MASK32, self.next_multi, self.next_multi_offset & _MASK32], np.uint32)
         steps = np.zeros((len(current), len(seen) + 1), np.int64)
         ahead = (seen["value"] - current[counter]).view(np.int32).astype(np.int64)
         steps[counter, np.arange(1, len(seen) + 1)] = ahead + (counter == XID)
@@ -140,11 +146,11 @@ class CheckpointState:
         values = np.tile(np.frombuffer(self._bytes, "<u4"), (len(moved), 1))
         values[:, _NEXT_XID // 4 : _NEXT_XID // 4 + 2] = following
         values[:, _NEXT_MULTI // 4] = steps[MULTIXACT] + self.next_multi
-        values[:, _NEXT_MULTI_OFFSET // 4] = steps[MULTIXACT_OFFSET] + self.next_multi_offset
+        values.view("<u8")[:, _NEXT_MULTI_OFFSET // 8] = steps[MULTIXACT_OFFSET] + self.next_multi_offset
         if self.oldest_commit_ts_xid:
             np.copyto(values[:, _NEWEST_COMMIT_TS_XID // 4], following[:, 0], where=steps[XID] > 0)
         self._bytes, self.dirty = bytearray(values[-1].tobytes()), False
-        rows.put_versions(keys.CHECKPOINT, seen["lsn"][moved - 1], values)
+        rows.put_versions(keys.CHECKPOINT, seen["lsn"][moved - 1], values.take(self._stored, axis=1))
 
     def saw_next_oid(self, next_oid: int) -> None:
         """Apply an XLOG_NEXTOID record."""
@@ -184,6 +190,10 @@ class CheckpointState:
         """
         self._set_u32(_WAL_LEVEL, wal_level)
 
+    def saw_logical_decoding(self, *, on: bool) -> None:
+        """Apply an XLOG_LOGICAL_DECODING_STATUS_CHANGE record."""
+        self._set_u32(_LOGICAL_DECODING, on)
+
     def saw_checkpoint(self, payload: bytes, *, shutdown: bool, end_lsn: Lsn, oldest_prepared_xid: int | None) -> None:
         """Apply a checkpoint record.
 
@@ -195,13 +205,15 @@ class CheckpointState:
             _U64.pack_into(self._bytes, _NEXT_XID, logged.next_full_xid)
             self._set_u32(_NEXT_OID, logged.next_oid)
             self._set_u32(_NEXT_MULTI, logged.next_multi)
-            self._set_u32(_NEXT_MULTI_OFFSET, logged.next_multi_offset)
+            _U64.pack_into(self._bytes, _NEXT_MULTI_OFFSET, logged.next_multi_offset)
+            self.saw_logical_decoding(on=bool(logged.logical_decoding))
             if self.oldest_commit_ts_xid:
                 self._set_u32(_NEWEST_COMMIT_TS_XID, logged.next_full_xid & _MASK32)
         else:
             self.saw_xid(logged.next_full_xid - 1 & _MASK32)
             self._advance_u32(_NEXT_MULTI, logged.next_multi)
-            self._advance_u32(_NEXT_MULTI_OFFSET, logged.next_multi_offset)
+            if (ahead := logged.next_multi_offset - self.next_multi_offset & _MASK32) < 0x8000_0000:
+                _U64.pack_into(self._bytes, _NEXT_MULTI_OFFSET, self.next_multi_offset + ahead)
         if self._advance_u32(_OLDEST_MULTI, logged.oldest_multi):
             self._set_u32(_OLDEST_MULTI_DB, logged.oldest_multi_db)
         self.saw_oldest_xid(logged.oldest_xid, logged.oldest_xid_db)

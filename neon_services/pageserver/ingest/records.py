@@ -17,8 +17,8 @@ from neon_services.protocols.slru_pages import (
     CLOG_XIDS_PER_PAGE,
     COMMIT_TS_XIDS_PER_PAGE,
     MULTIXACT_MEMBERS_PER_PAGE,
-    MULTIXACT_OFFSETS_PER_PAGE,
     SLRU_PAGES_PER_SEGMENT,
+    multixact_offsets_per_page,
 )
 from neon_services.wal.meaning import (
     Checkpoint,
@@ -152,6 +152,8 @@ def _change_settings(tip: TipState, change: SettingsChange, lsn: Lsn) -> None:
         tip.rows.put_image(keys.SERVER_PARAMETERS, lsn, change.parameters)
     if change.wal_level is not None:
         tip.checkpoint.saw_wal_level(change.wal_level)
+    if change.logical_decoding is not None:
+        tip.checkpoint.saw_logical_decoding(on=change.logical_decoding)
     tracked = tip.checkpoint.oldest_commit_ts_xid != 0
     if change.track_commit_timestamp is None or change.track_commit_timestamp == tracked:
         return
@@ -170,11 +172,11 @@ def _start_commit_ts(tip: TipState, lsn: Lsn) -> None:
 def _truncate_multixacts(tip: TipState, truncate: md.MultiXactTruncate, lsn: Lsn) -> None:
     tip.checkpoint.saw_multixact_truncate(truncate.end_offset, truncate.oldest_db)
     per_segment = MULTIXACT_MEMBERS_PER_PAGE * SLRU_PAGES_PER_SEGMENT
-    doomed, segment, end = set(), truncate.start_member // per_segment, truncate.end_member // per_segment
-    while segment != end:
-        doomed.add(segment)
-        segment = 0 if segment == _MASK32 // per_segment else segment + 1
+    first, end = truncate.start_member // per_segment, truncate.end_member // per_segment
+    segments = tip.slru_segments(keys.MULTIXACT_MEMBERS)
+    doomed = {one for one in segments if (first <= one < end if first <= end else not end <= one < first)}
     tip.drop_slru_segments(keys.MULTIXACT_MEMBERS, doomed, lsn)
+    per_page = multixact_offsets_per_page(tip.pg_major)
     # Postgres keeps the page of the multixact before the oldest one, which may not exist yet
-    page = ((truncate.end_offset - 1 & _MASK32) or _MASK32) // MULTIXACT_OFFSETS_PER_PAGE
-    _truncate_slru(tip, keys.MULTIXACT_OFFSETS, page, tip.checkpoint.next_multi, MULTIXACT_OFFSETS_PER_PAGE, lsn)
+    page = ((truncate.end_offset - 1 & _MASK32) or _MASK32) // per_page
+    _truncate_slru(tip, keys.MULTIXACT_OFFSETS, page, tip.checkpoint.next_multi, per_page, lsn)

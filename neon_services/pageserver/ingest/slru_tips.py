@@ -28,10 +28,10 @@ from neon_services.protocols.slru_pages import (
     COMMIT_TS_XIDS_PER_PAGE,
     MULTIXACT_MEMBERS_PER_GROUP,
     MULTIXACT_MEMBERS_PER_PAGE,
-    MULTIXACT_OFFSETS_PER_PAGE,
     SLRU_PAGES_PER_SEGMENT,
     XID_ABORTED,
     XID_COMMITTED,
+    multixact_offsets_per_page,
 )
 
 PAGES_MAX = 8
@@ -52,7 +52,7 @@ class SlruTip(ABC):
 
     kind: ClassVar[int]
     id_column: ClassVar[str]  #: the column of a change that says which entry it sets
-    ids_per_page: ClassVar[int]
+    ids_per_page: int
     image_interval: ClassVar[int] = 512
 
     def __init__(self, timeline: Timeline) -> None:
@@ -166,13 +166,17 @@ class CommitTsTip(SlruTip):
 class OffsetsTip(SlruTip):
     """Where the members of each multixact begin."""
 
-    kind, id_column, ids_per_page = keys.MULTIXACT_OFFSETS, "multixact", MULTIXACT_OFFSETS_PER_PAGE
+    kind, id_column = keys.MULTIXACT_OFFSETS, "multixact"
+
+    def __init__(self, timeline: Timeline) -> None:
+        super().__init__(timeline)
+        self.ids_per_page = multixact_offsets_per_page(timeline.pg_version)
 
     def _encode(self, changes: np.ndarray, starts: IndexArray) -> Encoded:
         return native_records.multixact_offsets_set(starts, changes["multixact"], changes["offset"])
 
     def _apply(self, page: _Page, within: IndexArray, changes: np.ndarray) -> None:
-        page.content.view("<u4")[within] = changes["offset"]
+        page.content.view(changes["offset"].dtype)[within] = changes["offset"]
 
 
 class MembersTip(SlruTip):

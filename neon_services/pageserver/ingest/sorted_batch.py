@@ -74,7 +74,7 @@ class SortedBatch:
             counters += [
                 _new_xids(members["lsn"], members["xid"]),
                 _counter(MULTIXACT, created["lsn"], _following(created["multixact"])),
-                _counter(MULTIXACT_OFFSET, created["lsn"], created["end"]),
+                _counter(MULTIXACT_OFFSET, created["lsn"], created["end"].astype(np.uint32)),
             ]
         self.counters = Pending(merged(*counters))
 

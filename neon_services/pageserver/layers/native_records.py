@@ -21,13 +21,13 @@ from neon_services.protocols.slru_pages import (
     MULTIXACT_GROUP_SIZE,
     MULTIXACT_MEMBERS_PER_GROUP,
     MULTIXACT_MEMBERS_PER_PAGE,
-    MULTIXACT_OFFSETS_PER_PAGE,
     XID_ABORTED,
     XID_COMMITTED,
 )
 
 CLOG_SET_COMMITTED, CLOG_SET_ABORTED, MULTIXACT_OFFSET_CREATE, MULTIXACT_MEMBERS_CREATE = 2, 3, 4, 5
-COMMIT_TS_SET, MULTIXACT_OFFSETS_SET = 7, 8  # ours; 6 is Neon's for small files
+COMMIT_TS_SET, MULTIXACT_OFFSETS_SET, MULTIXACT_WIDE_OFFSETS_SET = 7, 8, 9  # ours; 6 is Neon's for small files
+_OFFSET_SIZES = {MULTIXACT_OFFSET_CREATE: 4, MULTIXACT_OFFSETS_SET: 4, MULTIXACT_WIDE_OFFSETS_SET: 8}
 ZERO_PAGE = bytes(PAGE_SIZE)
 #: Records one after another, and their lengths. Each encoder makes one record of each run of rows, which begin at ``starts``.
 Encoded = tuple[bytes, U32Array]
@@ -50,13 +50,16 @@ def commit_ts_set(starts: IndexArray, xids: np.ndarray, times_us: np.ndarray, or
 def multixact_offsets_set(starts: IndexArray, multixacts: np.ndarray, offsets: np.ndarray) -> Encoded:
     """Set where a multixact's members begin. A run of two also sets that for the next one, which is on the same page."""
     tags = np.where(_counts(starts, offsets) == 1, MULTIXACT_OFFSET_CREATE, MULTIXACT_OFFSETS_SET)
-    return _joined(starts, _packed((">u4", tags), (">u4", multixacts[starts])), offsets.astype(">u4"))
+    if offsets.itemsize == 8:
+        tags[:] = MULTIXACT_WIDE_OFFSETS_SET
+    return _joined(starts, _packed((">u4", tags), (">u4", multixacts[starts])), offsets.astype(f">u{offsets.itemsize}"))
 
 
 def multixact_members_create(starts: IndexArray, offsets: np.ndarray, xids: np.ndarray, statuses: np.ndarray) -> Encoded:
-    """Set consecutive members of one page."""
+    """Set consecutive members of one page. Of a wide offset, only its place on the page is stored."""
     tags = np.full(len(starts), MULTIXACT_MEMBERS_CREATE)
-    heads = _packed((">u4", tags), (">u4", offsets[starts]), (">u8", _counts(starts, xids)))
+    firsts = offsets[starts] % MULTIXACT_MEMBERS_PER_PAGE if offsets.itemsize == 8 else offsets[starts]
+    heads = _packed((">u4", tags), (">u4", firsts), (">u8", _counts(starts, xids)))
     return _joined(starts, heads, _packed((">u4", xids), (">u4", statuses)))
 
 
@@ -98,12 +101,11 @@ def apply(page: bytes | None, record: bytes, lsn: Lsn, key: int) -> bytes:
         changed = bytearray(page[:PAGE_SIZE])
         if tag == COMMIT_TS_SET:
             _apply_commit_ts(changed, record)
-        elif tag == MULTIXACT_OFFSET_CREATE:
-            multixact, offset = struct.unpack_from(">II", record, 4)
-            struct.pack_into("<I", changed, multixact % MULTIXACT_OFFSETS_PER_PAGE * 4, offset)
-        elif tag == MULTIXACT_OFFSETS_SET:
-            multixact, offset, end = struct.unpack_from(">III", record, 4)
-            struct.pack_into("<II", changed, multixact % MULTIXACT_OFFSETS_PER_PAGE * 4, offset, end)
+        elif size := _OFFSET_SIZES.get(tag):
+            is_pair = tag == MULTIXACT_OFFSETS_SET or (size == 8 and len(record) > 16)
+            codes = ("Q" if size == 8 else "I") * (1 + is_pair)
+            multixact, *offsets = struct.unpack_from(f">I{codes}", record, 4)
+            struct.pack_into(f"<{codes}", changed, multixact * size % PAGE_SIZE, *offsets)
         elif tag == MULTIXACT_MEMBERS_CREATE:
             _apply_members(changed, record)
         else:

@@ -68,7 +68,7 @@ from neon_services.protocols.clean_stop import CleanStop
 from neon_services.protocols.follow import FOLLOWED, SUPERUSER_FILE
 from neon_services.protocols.open_transactions import OPEN_TRANSACTIONS
 from neon_services.protocols.packed_statistics import unpack
-from neon_services.protocols.slru_pages import LAZY_KIND_FACTOR, LAZY_XACT, SLRU_PAGES_PER_SEGMENT
+from neon_services.protocols.slru_pages import LAZY_KIND_FACTOR, LAZY_XACT, SLRU_PAGES_PER_SEGMENT, segment_path
 from neon_services.wal.control_data import CheckPoint, ControlFile, DBState
 from neon_services.wal.first_checkpoint import make_first_checkpoint
 from neon_services.wal.framing import build_page_header
@@ -219,7 +219,7 @@ class _Basebackup:
 
     async def _slrus(self) -> AsyncIterator[bytes]:
         left_out: list[int] = []
-        prepared, replica = await self._prepared_xids(), self._options.replica
+        prepared, replica, major = await self._prepared_xids(), self._options.replica, self._timeline.pg_version
         for kind, name in enumerate(keys.SLRU_DIRECTORIES):
             segments, lazy = dict(await slru.list_segments(self._timeline, kind, self._lsn)), set[int]()
             if kind in self._options.lazy_slrus:
@@ -230,12 +230,12 @@ class _Basebackup:
                     self._used_xids.note(segment, content)
                 elif kind == keys.COMMIT_TS:  # a start skips transaction ids, maybe whole pages, and they may be asked for
                     content = content.ljust(SLRU_PAGES_PER_SEGMENT * PAGE_SIZE, b"\0")
-                elif kind == keys.MULTIXACT_MEMBERS and segment == 0:
+                elif kind == keys.MULTIXACT_MEMBERS and segment == 0 and postgres_major(major).multixact_offset_size == 4:
                     last_segment, last_block = divmod(LAST_MEMBERS_PAGE, SLRU_PAGES_PER_SEGMENT)
                     if segments.get(last_segment, 0) > last_block:
                         last_page = await self._timeline.get(*keys.slru_page(kind, LAST_MEMBERS_PAGE), self._lsn)
                         content = with_wrapped_members(content, last_page)
-                yield self._member(f"{name}/{segment:04X}", tarfile.REGTYPE, 0o600, len(content))
+                yield self._member(segment_path(name, segment, major), tarfile.REGTYPE, 0o600, len(content))
                 yield content  # whole pages need no padding
         if left_out:
             yield self._file(LAZY_XACT, np.array(left_out, "<u4").tobytes())

@@ -14,9 +14,11 @@ from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols.slru_pages import (
     CLOG_XIDS_PER_PAGE,
     COMMIT_TS_XIDS_PER_PAGE,
+    LAZY_KIND_FACTOR,
     MULTIXACT_MEMBERS_PER_PAGE,
-    MULTIXACT_OFFSETS_PER_PAGE,
     SLRU_PAGES_PER_SEGMENT,
+    last_multixact_offset,
+    multixact_offsets_per_page,
 )
 from neon_services.wal.control_data import CheckPoint
 
@@ -27,7 +29,7 @@ async def lazy_segments(
     timeline: Timeline, lsn: Lsn, kind: int, segments: dict[int, int], prepared_xids: Sequence[int], *, replica: bool
 ) -> set[int]:
     """Return which segments of an SLRU, each given with its number of pages, may be left out."""
-    lazy = {segment for segment, pages in segments.items() if pages == SLRU_PAGES_PER_SEGMENT}
+    lazy = {segment for segment, pages in segments.items() if pages == SLRU_PAGES_PER_SEGMENT and segment < LAZY_KIND_FACTOR}
     if not lazy:
         return lazy
     checkpoint = CheckPoint.parse(await timeline.get(*keys.CHECKPOINT, lsn))
@@ -39,10 +41,12 @@ async def lazy_segments(
             lazy = slru.segments_before(lazy, page, per_page)
         return lazy
     if kind == keys.MULTIXACT_OFFSETS:
-        oldest, following, per_page = checkpoint.oldest_multi, checkpoint.next_multi, MULTIXACT_OFFSETS_PER_PAGE
+        oldest, following, last = checkpoint.oldest_multi, checkpoint.next_multi, MASK32
+        per_page = multixact_offsets_per_page(timeline.pg_version)
         lazy.discard(oldest // per_page // SLRU_PAGES_PER_SEGMENT)  # every start reads the offset of the oldest multixact
     elif oldest := await _oldest_offset(timeline, lsn, checkpoint):
-        following, per_page = checkpoint.next_multi_offset, MULTIXACT_MEMBERS_PER_PAGE
+        following, last = checkpoint.next_multi_offset, last_multixact_offset(timeline.pg_version)
+        per_page = MULTIXACT_MEMBERS_PER_PAGE
         if LAST_MEMBERS_PAGE // SLRU_PAGES_PER_SEGMENT in segments:
             lazy.discard(0)  # only the basebackup repairs it
     else:
@@ -50,18 +54,16 @@ async def lazy_segments(
     # The server reuses the segments outside this range after a wraparound. Multixacts are not logged quite in their order, so
     # a replica may still replay one into the segment before the current one.
     per_segment = per_page * SLRU_PAGES_PER_SEGMENT
-    first, count = oldest // per_segment, MASK32 // per_segment + 1
+    first, count = oldest // per_segment, last // per_segment + 1
     finished = (following // per_segment - first) % count - replica
     return {segment for segment in lazy if (segment - first) % count < finished}
 
 
 async def _oldest_offset(timeline: Timeline, lsn: Lsn, checkpoint: CheckPoint) -> int:
     """Return where the members of the oldest multixact begin, or 0 if that is not known."""
-    page, entry = divmod(checkpoint.oldest_multi, MULTIXACT_OFFSETS_PER_PAGE)
     if checkpoint.oldest_multi == checkpoint.next_multi:
         return 0
     try:
-        content = await timeline.get(*keys.slru_page(keys.MULTIXACT_OFFSETS, page), lsn)
+        return await slru.first_member(timeline, checkpoint.oldest_multi, lsn)
     except MissingKey:
         return 0
-    return int.from_bytes(content[4 * entry : 4 * entry + 4], "little")

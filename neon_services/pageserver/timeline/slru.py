@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
+from neon_services.ground.postgres_majors import postgres_major
 from neon_services.pageserver import keys
 from neon_services.pageserver.keys import PAGE_SIZE
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
@@ -59,6 +60,13 @@ async def read_segments(timeline: Timeline, kind: int, segments: Sequence[tuple[
             raise value
     contents = (value[:PAGE_SIZE] for value in values)
     return [b"".join(itertools.islice(contents, pages)) for _, pages in segments]
+
+
+async def first_member(timeline: Timeline, multixact: int, lsn: Lsn) -> int:
+    """Return the offset at which the members of a multixact begin. Raises MissingKey."""
+    size = postgres_major(timeline.pg_version).multixact_offset_size
+    page, at = divmod(multixact * size, PAGE_SIZE)
+    return int.from_bytes((await timeline.get(*keys.slru_page(keys.MULTIXACT_OFFSETS, page), lsn))[at : at + size], "little")
 
 
 def _xid_precedes(first: int, second: int) -> bool:

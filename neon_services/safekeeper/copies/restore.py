@@ -35,7 +35,7 @@ from neon_services.ground.lsn import (
     format_lsn,
     skip_page_header,
 )
-from neon_services.ground.postgres_majors import MAJORS
+from neon_services.ground.postgres_majors import postgres_major
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration, TermLsn
 from neon_services.safekeeper.log.control_file import ControlFile
 from neon_services.safekeeper.log.offloaded_segment import install_segment
@@ -193,7 +193,7 @@ def restored_state(
         mconf=mconf,
         term=term,
         term_history=(TermLsn(0, start), TermLsn(term, end)),
-        pg_version=10000 * major_of(header),
+        pg_version=10000 * header.pg_major,
         system_id=header.system_identifier,
         wal_seg_size=header.segment_size,
         timeline_start_lsn=start,
@@ -212,7 +212,7 @@ async def _any_page_header(remote: RemoteWal, names: list[str]) -> framing.PageH
         raise NothingToRestore(f"object storage has no WAL below {remote.key('')}")
     key = remote.key(wal[-1])
     header = framing.parse_page_header(await remote.read(key, 0, LONG_PAGE_HEADER))
-    major_of(header)
+    postgres_major(header.pg_major)
     check_segment_size(header.segment_size)
     return header
 
@@ -306,13 +306,13 @@ class _Chain:
         if (scanner := self._scanner(self.start)).record_end_lsn == begin:
             return RestoredLog(self.start, begin)
         header = framing.parse_page_header(self.before)
-        major = major_of(header)
+        major = header.pg_major
         page = framing.build_page_header(
             begin,
             pg_major=major,
             system_identifier=header.system_identifier,
             segment_size=self.size,
-            info=framing.XLP_FIRST_IS_OVERWRITE_CONTRECORD,
+            info=postgres_major(major).wal_overwrite_flag,
         )
         content = page + framing.build_record(framing.RM_XLOG, _XLOG_NOOP, b"", prev_lsn=scanner.record_start_lsn)
         return RestoredLog(self.start, Lsn(begin + len(content)), content)
@@ -345,7 +345,7 @@ def first_wal(content: bytes, begin: int) -> Lsn:
     headers.
     """
     header = framing.parse_page_header(content)
-    if header.remaining_len or header.info & framing.XLP_FIRST_IS_OVERWRITE_CONTRECORD:
+    if header.remaining_len or header.overwrites:
         return Lsn(begin)
     position = header.size
     for _ in range(2):  # behind the segment's header; and behind that of the page on which the WAL begins
@@ -355,11 +355,3 @@ def first_wal(content: bytes, begin: int) -> Lsn:
             position += SHORT_PAGE_HEADER
     position -= position % 8  # a record begins with its length, so that one of its first bytes is not zero
     return Lsn(begin if position == header.size else begin + position)
-
-
-def major_of(header: framing.PageHeader) -> int:
-    """The Postgres major that wrote a page. Raises CorruptionError."""
-    for number, major in MAJORS.items():
-        if major.wal_page_magic == header.magic:
-            return number
-    raise CorruptionError(f"the WAL of no known Postgres has pages with magic {header.magic:#x}")

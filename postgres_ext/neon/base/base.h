@@ -5,14 +5,21 @@
 #ifndef NEON_BASE_H
 #define NEON_BASE_H
 
-#include "base/pgcompat.h"
+#include "../../majors.h"
+
+/* the fields of Port that are used here have the same place without them, and their headers are not needed */
+#undef ENABLE_GSS
+#undef USE_OPENSSL
+#undef USE_SSL
 
 #include "access/xlogdefs.h"
 #include "datatype/timestamp.h"
 #include "fmgr.h"
+#include "libpq/auth.h"
 #include "nodes/pg_list.h"
 #include "port/atomics.h"
 #include "postmaster/bgworker.h"
+#include "storage/latch.h"
 #include "storage/lwlock.h"
 #include "storage/spin.h"
 

@@ -182,7 +182,7 @@ define_accepted(AcceptedSetting *setting)
 struct config_generic *
 neon_find_setting(const char *name)
 {
-#if PG_VERSION_NUM >= 160000
+#if NEON_HASHED_SETTINGS
 	return find_option(name, false, false, FATAL);
 #else
 	for (int i = 0; i < GetNumConfigOptions(); i++)

@@ -9,7 +9,7 @@
 
 uint32		neon_wait_events[NEON_WAITS];
 
-static const char *const names[NEON_WAITS] pg_attribute_unused() = {
+static const char *const names[NEON_WAITS] = {
 	[NEON_WAIT_BACKPRESSURE] = "NeonBackpressure",
 	[NEON_WAIT_CACHE_ROOM] = "NeonCacheRoom",
 	[NEON_WAIT_CACHE_WORKER_MAIN] = "NeonCacheWorkerMain",
@@ -27,11 +27,7 @@ void
 neon_register_wait_events(void)
 {
 	for (int wait = 0; wait < NEON_WAITS; wait++)
-#if PG_VERSION_NUM >= 170000
 		neon_wait_events[wait] = WaitEventExtensionNew(names[wait]);
-#else
-		neon_wait_events[wait] = PG_WAIT_EXTENSION;
-#endif
 }
 
 /* The caller checks for interrupts, if it may. */

@@ -157,7 +157,7 @@ neon_extend(SMgrRelation reln, ForkNumber fork, BlockNumber block, NeonWriteBuff
 	end_write(reln, entry, block, 1, 1);
 }
 
-#if PG_VERSION_NUM >= 160000
+#if NEON_ZERO_EXTEND
 static void
 neon_zeroextend(SMgrRelation reln, ForkNumber fork, BlockNumber block, int nblocks, bool skip_fsync)
 {
@@ -370,7 +370,7 @@ const NeonOverride neon_overrides[] = {
 #endif
 	OVERRIDE(mdnblocks, neon_nblocks, NEON_NBLOCKS),
 	OVERRIDE(mdtruncate, neon_truncate, NEON_TRUNCATE),
-#if PG_VERSION_NUM >= 160000
+#if NEON_ZERO_EXTEND
 	OVERRIDE(mdzeroextend, neon_zeroextend, NEON_ZEROEXTEND),
 #endif
 };

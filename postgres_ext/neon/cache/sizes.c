@@ -75,12 +75,11 @@ asks_for_sizes(Node *node, void *context)
 }
 
 static PlannedStmt *
-neon_planner(Query *query, const char *text, int options, ParamListInfo params)
+neon_planner(NEON_PLANNER_ARGUMENTS)
 {
 	if (pg_atomic_read_u32(&neon_shared->files_made) == 0 && asks_for_sizes((Node *) query, NULL))
 		neon_make_files(InvalidOid);
-	return previous_planner ? previous_planner(query, text, options, params) :
-		standard_planner(query, text, options, params);
+	return previous_planner ? previous_planner(NEON_PLANNER_PASSED_ON) : standard_planner(NEON_PLANNER_PASSED_ON);
 }
 
 /* Is this the path of a relation whose files are still to be made? */

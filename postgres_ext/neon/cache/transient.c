@@ -34,7 +34,7 @@ neon_note_running_transactions(void)
 {
 	if ((is_replaying = RecoveryInProgress()))
 		return;
-	oldest_xid = GetOldestActiveTransactionId();	/* subtransactions follow their parents */
+	oldest_xid = neon_oldest_active_xid();	/* subtransactions follow their parents */
 	oldest_multi = GetOldestMultiXactId();
 }
 

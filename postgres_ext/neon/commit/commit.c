@@ -146,11 +146,11 @@ void
 neon_guard_commits(void)
 {
 	const char *name = "synchronous_commit";
-	struct config_enum *setting = (struct config_enum *) neon_find_setting(name);
+	struct config_generic *setting = neon_find_setting(name);
 
-	setting->check_hook = check_synchronous_commit;
+	NeonTypedSetting(setting, enum)->check_hook = check_synchronous_commit;
 	/* the configuration has been read already: check it, too */
-	SetConfigOption(name, GetConfigOption(name, false, false), PGC_POSTMASTER, setting->gen.source);
+	SetConfigOption(name, GetConfigOption(name, false, false), PGC_POSTMASTER, setting->source);
 	RegisterXactCallback(neon_transaction_event, NULL);
 	neon_replace_import(read, neon_read, "read");
 }

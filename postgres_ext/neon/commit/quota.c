@@ -21,7 +21,8 @@ is_shrinking(void)
 	CommandTag	tag = ActivePortal == NULL ? CMDTAG_UNKNOWN : ActivePortal->commandTag;
 
 	return tag == CMDTAG_DELETE || tag == CMDTAG_TRUNCATE_TABLE || tag == CMDTAG_VACUUM || tag == CMDTAG_ANALYZE ||
-		tag == CMDTAG_CLUSTER || tag == CMDTAG_REINDEX || strncmp(GetCommandTagName(tag), "DROP ", strlen("DROP ")) == 0;
+		tag == CMDTAG_CLUSTER || tag == CMDTAG_REINDEX || strcmp(GetCommandTagName(tag), "REPACK") == 0 ||
+		strncmp(GetCommandTagName(tag), "DROP ", strlen("DROP ")) == 0;
 }
 
 /* Even a temporary table needs rows there.  One that VACUUM FULL has rewritten is not recognized. */

@@ -279,11 +279,7 @@ neon_invalidate_slots(void)
 	if (fscanf(file, UINT64_FORMAT, &first) != 1)
 		ereport(WARNING, (errmsg("could not read file \"%s\"", LOST_FILE)));
 	FreeFile(file);
-#if PG_VERSION_NUM >= 160000
-	InvalidateObsoleteReplicationSlots(RS_INVAL_WAL_REMOVED, first, InvalidOid, InvalidTransactionId);
-#else
-	InvalidateObsoleteReplicationSlots(first);
-#endif
+	neon_invalidate_slots_before(first);
 }
 
 /*
@@ -294,7 +290,7 @@ neon_invalidate_slots(void)
 void
 neon_save_slots(void)
 {
-#if PG_VERSION_NUM >= 170000
+#if NEON_SAVES_SLOTS
 	CheckPointReplicationSlots(true);
 #else
 	LWLockAcquire(ReplicationSlotControlLock, LW_SHARED);

@@ -32,7 +32,7 @@ static void *const smgr_table[] = {
 	(void *) mdexists,
 	(void *) mdunlink,
 	(void *) mdextend,
-#if PG_VERSION_NUM >= 160000
+#if NEON_ZERO_EXTEND
 	(void *) mdzeroextend,
 #endif
 	(void *) mdprefetch,
@@ -52,7 +52,7 @@ static void *const smgr_table[] = {
 	(void *) mdnblocks,
 	(void *) mdtruncate,
 	(void *) mdimmedsync,
-#if PG_VERSION_NUM >= 170000
+#if NEON_VECTORED
 	(void *) mdregistersync,
 #endif
 #if NEON_AIO

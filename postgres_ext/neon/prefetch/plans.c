@@ -180,11 +180,7 @@ parallel_chunk_end(const NeonMapEntry *entry, BlockNumber block)
 }
 
 static void
-#if PG_VERSION_NUM >= 180000
-run_query(QueryDesc *query, ScanDirection direction, uint64 count)
-#else
-run_query(QueryDesc *query, ScanDirection direction, uint64 count, bool execute_once)
-#endif
+run_query(NEON_RUN_ARGUMENTS)
 {
 	Run		   *outer = current;
 	Run			run;
@@ -199,11 +195,7 @@ run_query(QueryDesc *query, ScanDirection direction, uint64 count, bool execute_
 	current = &run;
 	PG_TRY();
 	{
-#if PG_VERSION_NUM >= 180000
-		previous_run(query, direction, count);
-#else
-		previous_run(query, direction, count, execute_once);
-#endif
+		previous_run(NEON_RUN_PASSED_ON);
 	}
 	PG_FINALLY();
 	{

@@ -109,11 +109,7 @@ look_at_array(IndexScanDesc descriptor, Progress *scan, int step)
 {
 	BTScanOpaque opaque = descriptor->opaque;
 	BTArrayKeyInfo *array = &opaque->arrayKeys[0];
-#if PG_VERSION_NUM >= 170000
-	ScanKey		key = &opaque->keyData[array->scan_key];
-#else
-	ScanKey		key = &opaque->arrayKeyData[array->scan_key];
-#endif
+	ScanKey		key = &neon_array_keys(opaque)[array->scan_key];
 	int			passed = abs(array->cur_elem - scan->element);
 	MemoryContext before;
 
@@ -275,6 +271,12 @@ handler(PG_FUNCTION_ARGS)
 {
 	IndexAmRoutine *routine = (IndexAmRoutine *) DatumGetPointer(bthandler(fcinfo));
 
+#if NEON_STATIC_ROUTINES
+	static IndexAmRoutine copy;
+
+	copy = *routine;
+	routine = &copy;
+#endif
 	routine->amgettuple = get_tuple;
 	routine->amgetbitmap = get_bitmap;
 	routine->aminsert = insert;

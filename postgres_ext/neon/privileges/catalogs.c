@@ -37,16 +37,6 @@
 #include "utils/selfuncs.h"
 #include "utils/syscache.h"
 
-#if PG_VERSION_NUM >= 160000
-typedef RTEPermissionInfo Access;
-#define HOOK_ARGUMENTS	List *relations, List *accesses, bool report
-#define PASSED_ON		relations, accesses, report
-#else
-typedef RangeTblEntry Access;
-#define HOOK_ARGUMENTS	List *accesses, bool report
-#define PASSED_ON		accesses, report
-#endif
-
 #define CRON_SCHEMA		"cron"
 
 static ExecutorCheckPerms_hook_type previous_check = NULL;
@@ -73,7 +63,7 @@ granted(Oid relation, Oid role, AclMode wanted)
 
 /* Was SELECT granted on each column that is read? */
 static bool
-columns_granted(const Access *access, Oid role)
+columns_granted(const NeonAccess *access, Oid role)
 {
 	int			column = -1;
 
@@ -152,7 +142,7 @@ neon_check_schema_name(const Node *statement)
 
 /* What a script reads as a superuser is nobody else's, and nothing that is kept from its installer. */
 static void
-check_in_script(const Access *access, Oid installer)
+check_in_script(const NeonAccess *access, Oid installer)
 {
 	if (!is_superusers(access->relid, NULL))
 		neon_refuse_in_script(psprintf("relation %s", get_rel_name(access->relid)), "No superuser owns this relation.");
@@ -163,7 +153,7 @@ check_in_script(const Access *access, Oid installer)
 }
 
 static bool
-may_access(const Access *access)
+may_access(const NeonAccess *access)
 {
 	Oid			role = OidIsValid(access->checkAsUser) ? access->checkAsUser : GetUserId();
 	AclMode		missing;
@@ -182,14 +172,14 @@ refuse(Oid relation)
 
 /* (the server has found that the role may do all of this) */
 static bool
-check_catalogs(HOOK_ARGUMENTS)
+check_catalogs(NEON_PERMS_ARGUMENTS)
 {
 	Oid			installer = neon_script_installer();
 	ListCell   *cell;
 
 	foreach(cell, accesses)
 	{
-		const Access *access = lfirst(cell);
+		const NeonAccess *access = lfirst(cell);
 
 		if (OidIsValid(installer) && access->requiredPerms != 0)
 			check_in_script(access, installer);
@@ -199,7 +189,7 @@ check_catalogs(HOOK_ARGUMENTS)
 			refuse(access->relid);
 		return false;
 	}
-	return previous_check == NULL || previous_check(PASSED_ON);
+	return previous_check == NULL || previous_check(NEON_PERMS_PASSED_ON);
 }
 
 typedef struct LockedView

@@ -12,6 +12,7 @@
  */
 #include "privileges/privileges.h"
 
+#include "catalog/pg_type.h"
 #include "nodes/makefuncs.h"
 #include "rewrite/rowsecurity.h"
 #include "utils/acl.h"

@@ -1,6 +1,6 @@
 /*
  * publications.c
- *		An owner publishes all tables, or those of a schema.
+ *		An owner publishes all tables or sequences, or the tables of a schema.
  *
  * The server leaves that to superusers because it opens tables of other roles,
  * which an owner may read anyway.  The statement runs as the owner without those
@@ -49,21 +49,66 @@ split_objects(List *objects, List **schemas)
 }
 
 static void
-add_schemas(char *publication, List *schemas)
+alter_elevated(AlterPublicationStmt statement)
 {
-	AlterPublicationStmt *statement = makeNode(AlterPublicationStmt);
 	NeonIdentity before;
 
-	if (schemas == NIL)
-		return;
-	statement->pubname = publication;
-	statement->pubobjects = schemas;
-	statement->action = AP_AddObjects;
+	NodeSetTag(&statement, T_AlterPublicationStmt);
 	CommandCounterIncrement();
 	before = neon_elevate();
-	AlterPublication(make_parsestate(NULL), statement);
+	AlterPublication(make_parsestate(NULL), &statement);
 	neon_end_elevation(before);
 }
+
+static void
+add_schemas(char *publication, List *schemas)
+{
+	if (schemas != NIL)
+		alter_elevated((AlterPublicationStmt) {.pubname = publication,.pubobjects = schemas,.action = AP_AddObjects});
+}
+
+#if NEON_PUBLISHES_MORE
+/* "exceptions" are the tables behind EXCEPT, which have no row filters. */
+static void
+publish_all(char *publication, bool tables, bool sequences, List *exceptions)
+{
+	exceptions = copyObject(exceptions);
+	foreach_node(PublicationObjSpec, exception, exceptions)
+	{
+		RangeVar   *name = exception->pubtable->relation;
+
+		/* by the owner's search path and rights */
+		name->schemaname = get_namespace_name(get_rel_namespace(RangeVarGetRelid(name, AccessShareLock, false)));
+	}
+	alter_elevated((AlterPublicationStmt) {.pubname = publication,.pubobjects = exceptions,.action = AP_SetObjects,
+				   .for_all_tables = tables,.for_all_sequences = sequences});
+}
+
+static bool
+create_for_all(const NeonUtility *call, const CreatePublicationStmt *whole)
+{
+	CreatePublicationStmt empty = {T_CreatePublicationStmt,.pubname = whole->pubname,.options = whole->options};
+
+	if (!whole->for_all_tables && !whole->for_all_sequences)
+		return false;
+	neon_run_utility(call, (Node *) &empty);
+	publish_all(whole->pubname, whole->for_all_tables, whole->for_all_sequences, whole->pubobjects);
+	return true;
+}
+
+static bool
+alter_for_all(const NeonUtility *call, const AlterPublicationStmt *whole)
+{
+	AlterPublicationStmt empty = {T_AlterPublicationStmt,.pubname = whole->pubname,.action = AP_AddObjects};
+
+	if (!whole->for_all_tables && !whole->for_all_sequences)
+		return false;
+	neon_run_utility(call, (Node *) &empty);	/* this checks who owns the publication */
+	publish_all(whole->pubname, whole->for_all_tables, whole->for_all_sequences, whole->pubobjects);
+	return true;
+}
+#else
+#define alter_for_all(call, whole) false
 
 static void
 add_all_tables(const char *publication)
@@ -79,6 +124,19 @@ add_all_tables(const char *publication)
 	table_close(catalog, RowExclusiveLock);
 }
 
+static bool
+create_for_all(const NeonUtility *call, const CreatePublicationStmt *whole)
+{
+	CreatePublicationStmt empty = {T_CreatePublicationStmt,.pubname = whole->pubname,.options = whole->options};
+
+	if (!whole->for_all_tables)
+		return false;
+	neon_run_utility(call, (Node *) &empty);
+	add_all_tables(whole->pubname);
+	return true;
+}
+#endif
+
 /* Run an owner's CREATE or ALTER PUBLICATION; false if the statement is none. */
 bool
 neon_run_publication_statement(const NeonUtility *call, Node *statement)
@@ -89,11 +147,10 @@ neon_run_publication_statement(const NeonUtility *call, Node *statement)
 	{
 		CreatePublicationStmt plain = *(CreatePublicationStmt *) statement;
 
-		plain.for_all_tables = false;
+		if (create_for_all(call, &plain))
+			return true;
 		plain.pubobjects = split_objects(plain.pubobjects, &schemas);
 		neon_run_utility(call, (Node *) &plain);
-		if (((CreatePublicationStmt *) statement)->for_all_tables)
-			add_all_tables(plain.pubname);
 		add_schemas(plain.pubname, schemas);
 		return true;
 	}
@@ -102,6 +159,8 @@ neon_run_publication_statement(const NeonUtility *call, Node *statement)
 	{
 		AlterPublicationStmt plain = *(AlterPublicationStmt *) statement;
 
+		if (alter_for_all(call, &plain))
+			return true;
 		/* also without any object left, this checks who owns the publication, and SET removes its schemas */
 		plain.pubobjects = split_objects(plain.pubobjects, &schemas);
 		neon_run_utility(call, (Node *) &plain);

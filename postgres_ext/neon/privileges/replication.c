@@ -19,11 +19,8 @@
 #include "storage/proc.h"
 #include "utils/acl.h"
 #include "utils/fmgrprotos.h"
-
-#if PG_VERSION_NUM >= 160000
-#define no_walsender_is_free()	dlist_is_empty(&ProcGlobal->walsenderFreeProcs)
-#else
-#define no_walsender_is_free()	(ProcGlobal->walsenderFreeProcs == NULL)
+#if NEON_REPACK
+#include "commands/repack.h"
 #endif
 
 static const char *const output_plugins[] = {"pgoutput", "test_decoding", "wal2json", "decoderbufs"};
@@ -54,7 +51,7 @@ neon_check_walsender(const char *user)
 	logical_only = neon_is_logical_only(role);
 	if (logical_only && !am_db_walsender)
 		refuse_physical();
-	if (no_walsender_is_free())
+	if (neon_no_walsender_is_free())
 		ereport(FATAL,
 				(errcode(ERRCODE_TOO_MANY_CONNECTIONS),
 				 errmsg("the remaining replication connection is reserved for the compute"),
@@ -82,7 +79,8 @@ neon_check_new_slot(void)
 
 	for (int i = 0; i < max_replication_slots; i++)
 		unused += !ReplicationSlotCtl->replication_slots[i].in_use;
-	if (unused < 2 && !neon_acts_as_superuser())
+	/* REPACK CONCURRENTLY has slots of its own */
+	if (unused < 2 && !AmRepackWorker() && !neon_acts_as_superuser())
 		ereport(ERROR,
 				(errcode(ERRCODE_CONFIGURATION_LIMIT_EXCEEDED),
 				 errmsg("the remaining replication slot is reserved for the compute"),
@@ -104,7 +102,7 @@ neon_check_output_plugin(void)
 	for (size_t i = 0; i < lengthof(output_plugins); i++)
 		if (strcmp(plugin, output_plugins[i]) == 0)
 			return;
-	if (plugin[0] != '\0' && !neon_acts_as_superuser())
+	if (plugin[0] != '\0' && !AmRepackWorker() && !neon_acts_as_superuser())
 		ereport(ERROR,
 				(errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				 errmsg("permission denied to use output plugin \"%s\"", plugin),

@@ -34,12 +34,6 @@
 #include "utils/guc.h"
 #include "utils/syscache.h"
 
-#if PG_VERSION_NUM >= 160000
-#define can_become(member, role)	member_can_set_role(member, role)
-#else
-#define can_become(member, role)	is_member_of_role_nosuper(member, role)
-#endif
-
 bool
 neon_is_owner(Oid role)
 {
@@ -144,7 +138,7 @@ powerful_roles(void)
 	systable_endscan(scan);
 	table_close(catalog, AccessShareLock);
 
-#if PG_VERSION_NUM < 160000
+#if !NEON_ADMIN_OPTION
 	/* all roles are within reach here, also those that a superuser has granted pg_read_file(), pg_authid or a setting */
 	catalog = table_open(SharedDependRelationId, AccessShareLock);
 	scan = systable_beginscan(catalog, InvalidOid, false, NULL, 0, NULL);
@@ -172,7 +166,7 @@ neon_outranks(Oid role, Oid author)
 	if (role == author)
 		return false;
 	foreach(cell, powerful_roles())
-		if (is_member_of_role_nosuper(role, lfirst_oid(cell)) && !can_become(author, lfirst_oid(cell)))
+		if (is_member_of_role_nosuper(role, lfirst_oid(cell)) && !member_can_set_role(author, lfirst_oid(cell)))
 			return true;
 	return superuser_arg(role);
 }
@@ -198,7 +192,7 @@ check_target(const char *name, const char *action)
 	if (!OidIsValid(target) || target == GetUserId())
 		return;
 	foreach(cell, powerful_roles())
-		if (is_member_of_role_nosuper(target, lfirst_oid(cell)) && !can_become(GetUserId(), lfirst_oid(cell)))
+		if (is_member_of_role_nosuper(target, lfirst_oid(cell)) && !member_can_set_role(GetUserId(), lfirst_oid(cell)))
 			ereport(ERROR,
 					(errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 					 errmsg("permission denied to %s role \"%s\"", action, name),
@@ -299,7 +293,7 @@ alter_as_superuser(const NeonUtility *call, const char *name, List *options)
 	neon_end_elevation(before);
 }
 
-#if PG_VERSION_NUM < 160000
+#if !NEON_ADMIN_OPTION
 /*
  * Postgres 15 leaves REPLICATION and BYPASSRLS, and any change of a role with the
  * former, to superusers.  Later majors let a role with CREATEROLE pass on what it

@@ -209,11 +209,11 @@ check_function_lookup(Oid function)
 }
 
 static void
-check_statement(ParseState *state, Query *query, JumbleState *jumble)
+check_statement(ParseState *state, Query *query, NeonJumble *jumble)
 {
 	ErrorContextCallback *context = error_context_stack;
 
-#if PG_VERSION_NUM >= 180000
+#if NEON_SCRIPT_CONTEXT
 	context = context ? context->previous : NULL;	/* the script has one of its own */
 #endif
 	/* from 18 on a statement begins at its first token, so the first one need not be at 0 */

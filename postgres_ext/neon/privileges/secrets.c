@@ -19,12 +19,6 @@
 #include "pgstat.h"
 #include "utils/fmgrprotos.h"
 
-#if PG_VERSION_NUM >= 160000
-#define local_backend(index)	pgstat_get_local_beentry_by_index(index)
-#else
-#define local_backend(index)	pgstat_fetch_stat_local_beentry(index)
-#endif
-
 static post_parse_analyze_hook_type previous_post_parse = NULL;
 
 /* The keyword or the option of that name, a URI, or one of the credentials that libpq 18 has added. */
@@ -84,7 +78,7 @@ is_secret(const Query *query, const char *text)
 
 /* pg_stat_statements, whose hook calls this one first, ignores a statement without an identifier. */
 static void
-leave_untracked(ParseState *state, Query *query, JumbleState *jumble)
+leave_untracked(ParseState *state, Query *query, NeonJumble *jumble)
 {
 	if (previous_post_parse)
 		previous_post_parse(state, query, jumble);
@@ -105,7 +99,7 @@ hide_activity(void)
 		return;
 	for (int i = 1; i <= pgstat_fetch_stat_numbackends(); i++)
 	{
-		PgBackendStatus *backend = &local_backend(i)->backendStatus;
+		PgBackendStatus *backend = &pgstat_get_local_beentry_by_index(i)->backendStatus;
 		const char *text = backend->st_activity_raw;
 		const char *rest = neon_find_credentials(text);
 

@@ -25,10 +25,6 @@
 #include "utils/memutils.h"
 #include "utils/timestamp.h"
 
-#if PG_VERSION_NUM >= 170000
-#define pq_buffer_has_data() (pq_buffer_remaining_data() > 0)
-#endif
-
 #define PARAMETER	"neon_proxy.session"	/* "new", "new-clear" or "resume"; to an earlier library it is a custom setting */
 #define DRAIN		"neon.drain"
 #define HEAD_BYTES	5
@@ -330,8 +326,13 @@ neon_ssl_read(void *ssl, void *buffer, int size)
 static void
 note_sender(int number, siginfo_t *sender, void *context)
 {
+	const struct sigaction *servers = number == SIGTERM ? &on_terminate : &on_quit;
+
 	*(sender->si_pid == PostmasterPid ? &server_stops : &was_terminated) = true;
-	(number == SIGTERM ? on_terminate : on_quit).sa_handler(number);
+	if (servers->sa_flags & SA_SIGINFO)
+		servers->sa_sigaction(number, sender, context);
+	else
+		servers->sa_handler(number);
 }
 
 /*

@@ -175,11 +175,7 @@ static bool
 has_locks(void)
 {
 	for (int i = 0; i < NUM_LOCK_PARTITIONS; i++)
-#if PG_VERSION_NUM >= 160000
-		if (!dlist_is_empty(&MyProc->myProcLocks[i]))
-#else
-		if (!SHMQueueEmpty(&MyProc->myProcLocks[i]))
-#endif
+		if (!neon_lock_list_is_empty(&MyProc->myProcLocks[i]))
 			return true;
 	return false;
 }
@@ -200,7 +196,7 @@ static bool
 has_replication_state(void)
 {
 	for (int i = 0; i < max_replication_slots; i++)
-		if (ReplicationSlotCtl->replication_slots[i].active_pid == MyProcPid)
+		if (neon_slot_is_mine(&ReplicationSlotCtl->replication_slots[i]))
 			return true;
 	return replorigin_session_origin != InvalidRepOriginId || get_backup_status() != SESSION_BACKUP_NONE;
 }

@@ -24,7 +24,7 @@ static GucRealAssignHook server_assign_seed;
 static void
 visit_settings(void (*visit) (Setting *, void *), void *arg)
 {
-#if PG_VERSION_NUM >= 160000
+#if NEON_HASHED_SETTINGS
 	/* get_guc_variables() would sort them at each call */
 	static HTAB *table = NULL;
 	HASH_SEQ_STATUS scan;
@@ -53,7 +53,7 @@ value_of(const Setting *setting)
 	const char *value;
 
 	if (setting->vartype == PGC_REAL)	/* the server shows six digits */
-		return psprintf("%.17g", *((const struct config_real *) setting)->variable);
+		return psprintf("%.17g", *NeonTypedSetting(setting, real)->variable);
 	value = GetConfigOption(setting->name, false, false);
 	return value == NULL ? "" : value;
 }
@@ -222,19 +222,19 @@ neon_check_settings(void)
 static bool
 differs_from_login(const Setting *setting)
 {
-#define DIFFERS(type) (*((const struct type *) setting)->variable != ((const struct type *) setting)->reset_val)
-	const struct config_string *text = (const struct config_string *) setting;
+#define DIFFERS(typed) (*(typed)->variable != (typed)->reset_val)
+	const struct config_string *text = NeonTypedSetting(setting, string);
 
 	switch (setting->vartype)
 	{
 		case PGC_BOOL:
-			return DIFFERS(config_bool);
+			return DIFFERS(NeonTypedSetting(setting, bool));
 		case PGC_INT:
-			return DIFFERS(config_int);
+			return DIFFERS(NeonTypedSetting(setting, int));
 		case PGC_REAL:
-			return DIFFERS(config_real);
+			return DIFFERS(NeonTypedSetting(setting, real));
 		case PGC_ENUM:
-			return DIFFERS(config_enum);
+			return DIFFERS(NeonTypedSetting(setting, enum));
 		default:
 			return strcmp(*text->variable ? *text->variable : "", text->reset_val ? text->reset_val : "") != 0;
 	}
@@ -293,7 +293,7 @@ assign_seed(double value, void *takes_effect)
 void
 neon_watch_settings(void)
 {
-	struct config_real *seed = (struct config_real *) neon_find_setting("seed");
+	struct config_real *seed = NeonTypedSetting(neon_find_setting("seed"), real);
 
 	server_assign_seed = seed->assign_hook;
 	seed->assign_hook = assign_seed;

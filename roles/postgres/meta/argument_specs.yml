@@ -8,7 +8,7 @@ argument_specs:
         type: int
       postgres_versions:
         description: >-
-          All Postgres majors to install, from 15 to 18. Defaults to postgres_version alone. Every pageserver needs every major of
+          All Postgres majors to install, from 15 to 19. Defaults to postgres_version alone. Every pageserver needs every major of
           the compute hosts.
         type: list
         elements: int

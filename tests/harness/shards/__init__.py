@@ -89,7 +89,7 @@ def _stories(paths: str, files: str, names: str) -> Shard:
 
 
 def _of_major(major: int, kinds: str = "quick suites internals history differential follow processes") -> list[Part]:
-    """The matrix of the tests that run on each major, with conda-forge's build where the machine has none."""
+    """The matrix of the tests that run on each major, with a build from elsewhere where the machine has none."""
     run = f"python -m tests.harness.majors {major}"
     commands = {
         "quick": f"{run} {_SHORT_DIFFERENTIAL}",
@@ -117,6 +117,8 @@ _ON_DEBIAN_12 = "NEON_RELEASE=bookworm"
 _WITH_ASSERTIONS = "python -m tests.harness.majors cassert"
 _WITH_LTO = "python -m tests.harness.majors lto"
 _WITH_MAJORS = "python -m tests.harness.majors --conda 15,17,18"
+_ON_19 = "python -m tests.harness.majors 19"
+_IMPORTS = "tests/integration/pageserver/test_import.py tests/integration/operator/test_import_export.py"
 _SHORT_DIFFERENTIAL = "tests.oracles.differential --seed ${NEON_SEED:-3} --steps 60 --readers 20 --shrink 0"
 _FOLLOWING = "pytest -q " + " ".join(
     f"tests/integration/follow/test_{name}.py" for name in ("regression", "logical_regression", "equality")
@@ -316,6 +318,16 @@ SHARDS = {
     ),
     "postgres-18": Shard(
         _OTHER_MAJORS, [*_of_major(18), Part("features-18", "python -m tests.harness.majors 18 pytest -q tests/postgres_18")]
+    ),
+    "postgres-19": Shard(
+        _OTHER_MAJORS,
+        [
+            *_of_major(19),
+            *(Part(f"{mode}-19", f"{_ON_19} tests.oracles.suites --force {mode}") for mode in ("jit", "misses", "resume")),
+            Part("evicting-19", f"{_ON_19} tests.oracles.suites --evicting"),
+            Part("backup-19", f"{_ON_19} pytest -q tests/integration/backup/test_backup.py {_IMPORTS}"),
+            Part("features-19", "python -m tests.harness.majors 17,18,19 pytest -q tests/postgres_18 tests/postgres_19"),
+        ],
     ),
     "major-upgrades": Shard(
         "neon_services/*upgrade* tests/major_upgrade/ pageserver/read/eras.py ground/postgres_majors.py",

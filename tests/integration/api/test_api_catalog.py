@@ -6,6 +6,7 @@ import psycopg
 import pytest
 
 from tests.support.api_support import OWNER, now
+from tests.support.cluster import installed_major
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.smoke]
 
@@ -110,7 +111,7 @@ def test_changes_work_whatever_users_have_set(new_project):
         "idle_in_transaction_session_timeout": "1ms",
         "statement_timeout": "1ms",
         "session_preload_libraries": "missing",
-        "standard_conforming_strings": "off",
+        "standard_conforming_strings": "off" if installed_major() < 19 else "on",
         "datestyle": "German",
     }
     with project.connect("root") as session:

@@ -70,8 +70,8 @@ def test_the_allow_list_follows_a_reload(project: Project) -> None:
 
 
 def test_the_owner_uses_pgvector(project: Project, owner: Session) -> None:
-    """Debian 12 has no package of it: there the extension must fail for that reason, and for no other."""
-    if project.major == 15 and not owner.run("select name from pg_available_extensions where name = 'vector'"):
+    """Debian 12 and the build of 19 have no package of it: there the extension must fail for that reason, and for no other."""
+    if project.major in (15, 19) and not owner.run("select name from pg_available_extensions where name = 'vector'"):
         with pytest.raises(psycopg.errors.FeatureNotSupported, match="is not available"):
             owner.run("create extension vector")
         return

@@ -153,7 +153,7 @@ def test_old_multixacts_and_commit_timestamps_are_those_that_the_server_wrote(im
     written = compute.query(READ_OTHERS)
     assert all(len(members) == 2 and time for _, members, time in written)
     restart(compute)
-    assert [absent(compute, slru) for slru in OTHER_SLRUS] == [{1}, set(range(5)), set()]
+    assert [absent(compute, slru) for slru in OTHER_SLRUS] == [{1, 2, 3} if compute.major >= 19 else {1}, set(range(5)), set()]
     compute.query("commit prepared 'oldest'")  # this writes a commit timestamp into the first segment
     restart(compute)
     assert absent(compute, "pg_commit_ts") == set(range(5))

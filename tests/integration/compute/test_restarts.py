@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Protocol
@@ -10,7 +11,7 @@ import pytest
 
 from neon_services.compute.datadir.clean_stop import wal_behind_clean_stop
 from neon_services.compute.datadir.datadir import BASE_DIRECTORY, CONTROL_FILE, DataDirectory
-from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn, segment_file_name, segment_number
+from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, parse_lsn, segment_file_name, segment_number
 from neon_services.wal.control_data import ControlFile, DBState
 from tests.oracles.history.pages import fullbackup, members
 from tests.support.cluster import Cluster, Compute, make_directory, wait_until
@@ -91,7 +92,7 @@ def test_a_stock_server_replays_what_a_stop_adds(cluster: Cluster) -> None:
         end_lsn = lsn + len(content)
     path.write_bytes(dataclasses.replace(control, state=DBState.IN_PRODUCTION).to_bytes())
     server.start()
-    assert f"redo done at {format_lsn(end_lsn)[:5]}" in server.log_text()
+    assert parse_lsn(re.findall(r"redo done at (\S+)", server.log_text())[-1]) >> 16 == end_lsn >> 16
     assert server.query("select count(*) from logged") == [(500,)]
     assert server.query("select count(*) from unlogged") == [(0,)]
     server.stop()

@@ -151,7 +151,7 @@ def compare_slru(kind: int, mine: dict[int, bytes], data: Path, entries: int, pe
     """Compare the entries ``[0, entries)`` of an SLRU; returns how many pages were compared."""
     compared = 0
     for segment, content in sorted(mine.items()):
-        path = data / keys.SLRU_DIRECTORIES[kind] / f"{segment:04X}"
+        (path,) = (path for path in (data / keys.SLRU_DIRECTORIES[kind]).iterdir() if int(path.name, 16) == segment)
         disk = path.read_bytes()
         for block in range(len(content) // PAGE_SIZE):
             page = segment * SLRU_PAGES_PER_SEGMENT + block

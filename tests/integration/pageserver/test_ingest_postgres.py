@@ -151,13 +151,14 @@ async def test_every_page_equals_the_file(ingested: Ingested) -> None:
 async def test_slrus_and_checkpoint(ingested: Ingested) -> None:
     timeline, lsn = ingested.timeline, ingested.timeline.last_record_lsn
     control = (ingested.data / "global/pg_control").read_bytes()
-    next_xid, next_oid, next_multi, next_offset = struct.unpack_from("<QIII", control, 40 + 24)
+    counters, start, width = ("<QIIQ", 32, 8) if timeline.pg_version >= 19 else ("<QIII", 24, 4)
+    next_xid, next_oid, next_multi, next_offset = struct.unpack_from(counters, control, 40 + start)
     assert next_multi > 100, "the workload made no multixacts"
     pages = 0
     for kind, entries, per_page, size in (
         (keys.CLOG, next_xid & 0xFFFF_FFFF, 32768, 0.25),
         (keys.COMMIT_TS, next_xid & 0xFFFF_FFFF, 819, 10),
-        (keys.MULTIXACT_OFFSETS, next_multi, 2048, 4),
+        (keys.MULTIXACT_OFFSETS, next_multi, 8192 // width, width),
         (keys.MULTIXACT_MEMBERS, next_offset // 4, 409, 20),
     ):
         segments = dict(await slru.list_segments(timeline, kind, lsn))
@@ -165,7 +166,7 @@ async def test_slrus_and_checkpoint(ingested: Ingested) -> None:
         pages += compare_slru(kind, mine, ingested.data, entries, per_page, size)
     assert pages >= 5
     checkpoint = await timeline.get(*keys.CHECKPOINT, lsn)
-    mine_xid, mine_oid, mine_multi, mine_offset = struct.unpack_from("<QIII", checkpoint, 24)
+    mine_xid, mine_oid, mine_multi, mine_offset = struct.unpack_from(counters, checkpoint, start)
     assert mine_xid == next_xid
     assert (mine_multi, mine_offset) == (next_multi, next_offset)
     assert mine_oid >= next_oid

@@ -32,8 +32,6 @@ ALWAYS_INLINE = {
     "HOT update": (HEAP, 0x40),
     "lock": (HEAP, 0x60),
     "prune": (HEAP2, 0x10),
-    "all visible": (HEAP2, 0x40),
-    "all visible, in the map": (HEAP2, 0x40, VM_FORK),
     "multi-insert": (HEAP2, 0x50),
     "multi-insert on a new page": (HEAP2, 0xD0),
     "B-tree insert": (BTREE, 0x00),
@@ -111,6 +109,8 @@ def test_pages_are_those_of_postgres(replay):
 
 def test_frequent_records_need_no_helper(replay):
     kinds = ALWAYS_INLINE | {"vacuum": (HEAP2, 0x30 if replay.major >= 17 else 0x20)}
+    visible = 0x30 if replay.major >= 19 else 0x40  # the pruning record has taken that over
+    kinds |= {"all visible": (HEAP2, visible), "all visible, in the map": (HEAP2, visible, VM_FORK)}
     assert [name for name, kind in kinds.items() if replay.refused[kind] or not replay.equal[kind]] == []
 
 

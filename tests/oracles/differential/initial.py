@@ -12,6 +12,7 @@ from pathlib import Path
 from neon_services.local.processes import AS_USER, give_to_services, make_directory
 from neon_services.local.services import POSTGRES
 from neon_services.pageserver.tenants.bootstrap import run_initdb
+from neon_services.protocols.slru_pages import multixact_offsets_per_page, segment_path
 from tests.oracles.differential.script import Start
 
 PAGE_BYTES, PAGES_PER_SEGMENT = 8192, 32
@@ -50,13 +51,13 @@ class InitialClusters:
         self._run("pg_resetwal", *counters, "-o", start.oid, "-D", data)
         pages = {
             "pg_xact": start.xid // XIDS_PER_PAGE,
-            "pg_multixact/offsets": start.multixact // MULTIXACTS_PER_PAGE,
+            "pg_multixact/offsets": start.multixact // multixact_offsets_per_page(self._major),
             "pg_multixact/members": start.offset // MEMBERS_PER_PAGE,
         }
         for name, page in pages.items():
             for stale in (data / name).iterdir():
                 stale.unlink()
-            segment = data / name / f"{page // PAGES_PER_SEGMENT:04X}"
+            segment = data / segment_path(name, page // PAGES_PER_SEGMENT, self._major)
             segment.write_bytes(bytes((page % PAGES_PER_SEGMENT + 1) * PAGE_BYTES))  # a start reads the current page
             give_to_services(segment)
 

@@ -17,8 +17,8 @@ STORE = Path(__file__).resolve().parents[3] / "build" / "suites"
 _PARTS = ("src/test/regress/", "src/test/isolation/")
 #: C functions that the regression tests load: the server's package has them, all but the first.
 _LIBRARIES = ("regress.so", "refint.so", "autoinc.so")
-#: For a server that is not Debian's: the release and the major of the tests. No release has 16.
-_BORROWED = {15: ("bookworm", 15), 16: ("bookworm", 15), 17: ("trixie", 17), 18: ("sid", 18)}
+#: For a server that is not Debian's: the release and the major of the tests. No release has 16 or 19.
+_BORROWED = {15: ("bookworm", 15), 16: ("bookworm", 15), 17: ("trixie", 17), 18: ("sid", 18), 19: ("sid", 18)}
 
 
 def fetch_tests(major: int) -> Path:
@@ -63,10 +63,15 @@ def _borrow_tests(major: int) -> Path:
             with download_source(f"postgresql-{source_major}", release, oldest=True) as archive:
                 _unpack(archive, scratch)
             _compile(major, scratch / "regress")
-            if source_major != major:
+            if major == 16:
                 sh("sed", "-i", "/^ignore:/d", scratch / "regress/parallel_schedule")  # a syntax error in 16
                 # 16 turns no table into a view, so this would print an OID and an xid, which no two servers share
                 sh("sed", "-i", "s/reltoastrelid, relkind, relfrozenxid/relkind/", scratch / "regress/sql/rules.sql")
+            if major == 19:  # likewise, pg_stats now has the table's OID
+                edit = r"s/SELECT \*\nFROM pg_stats/SELECT to_jsonb(pg_stats) - 'tableid' FROM pg_stats/g"
+                sh("sed", "-zi", edit, scratch / "regress/sql/stats_import.sql")
+                # without statistics, 19 chooses a plan that starts 30,000 pairs of workers
+                sh("sed", "-i", "/^alter table join_bar set/a analyze join_bar;", scratch / "regress/sql/join_hash.sql")
             (scratch / "psql").symlink_to(programs / "psql")
     return target
 
@@ -96,7 +101,10 @@ def _compile(major: int, regress: Path) -> None:
     first, *others = _LIBRARIES
     options = ["-O2", "-fPIC", "-shared", "-D_GNU_SOURCE", "-I", include, "-I", Path(include).parent]
     options += ["-include", "postgres.h", "-include", "utils/array.h"]  # the file of 15 with the headers of 16
-    sh("cc", *options, "-o", regress / first, regress / "regress.c")
+    if (Path(libraries) / first).exists():  # Debian's package of an unreleased major
+        others.append(first)
+    else:
+        sh("cc", *options, "-o", regress / first, regress / "regress.c")
     for name in others:
         shutil.copy2(Path(libraries, name), regress / name)
 

@@ -68,9 +68,9 @@ def test_without_a_control_plane_the_inventory_says_what_is_in_use(rules):
 @pytest.mark.parametrize(
     ("variables", "why"),
     [
-        ({"postgres_versions": [14, 17]}, "from 15 to 18"),
-        ({"postgres_versions": []}, "from 15 to 18"),
-        ({"postgres_versions": 17.6}, "from 15 to 18"),
+        ({"postgres_versions": [14, 17]}, "from 15 to 19"),
+        ({"postgres_versions": []}, "from 15 to 19"),
+        ({"postgres_versions": 17.6}, "from 15 to 19"),
         ({"postgres_versions": "15, 17", "neon_machine": "cp"}, "differs between cp, ps"),
         ({"postgres_repository_url": "file:/srv/apt", "postgres_repository_key": "key.asc"}, "key is not a key"),
     ],

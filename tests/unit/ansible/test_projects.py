@@ -36,7 +36,7 @@ def shop(**branch):
         (shop(endpoint={"compute_units": 500}), "from 0.25 to 56"),
         (shop(replicas=[{"name": "r", "compute_units": 1, "min_compute_units": "4"}]), "use at most its compute_units, 1"),
         *((shop(as_of=moment), "or an age like 90m") for moment in ("1 hour ago", "1w", "2026-12-17 15:00")),
-        (shop(pg_version=14), "a major from 15 to 18"),
+        (shop(pg_version=14), "a major from 15 to 19"),
         (shop(name=""), "a text that is not empty"),
         ([{"name": "shop", "history_retention_s": -1}], "at most 3,660 days"),
         ([{"name": "shop", "allowed_ips": "192.0.2.1; 192.0.2.2"}], "use a list like [10.0.0.0/8"),

@@ -1,16 +1,18 @@
 """The table of majors against Postgres's own headers and our C code, and what is refused."""
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from neon_services.ground.errors import ConfigError
-from neon_services.ground.postgres_majors import COMPUTE_MAJORS, MAJORS, postgres_major
+from neon_services.ground.postgres_majors import MAJORS, postgres_major
+from neon_services.local.services import POSTGRES
 
-HEADERS = Path("/usr/include/postgresql")
-INSTALLED = [major for major in MAJORS if (HEADERS / str(major) / "server").is_dir()]
-WALSTREAM = Path(__file__).parents[3] / "neon_native/wal/walstream.c"
+INSTALLED = [major for major in MAJORS if (POSTGRES / f"{major}/bin/pg_config").exists()]
+REPOSITORY = Path(__file__).parents[3]
+WALSTREAM = REPOSITORY / "neon_native/wal/walstream.c"
 
 
 def defined(path: Path, name: str) -> int:
@@ -21,20 +23,25 @@ def defined(path: Path, name: str) -> int:
 
 @pytest.mark.parametrize("major", INSTALLED)
 def test_numbers_are_those_of_the_headers(major: int) -> None:
-    server = HEADERS / str(major) / "server"
+    server = Path(subprocess.check_output([POSTGRES / f"{major}/bin/pg_config", "--includedir-server"], text=True).strip())
+    assert MAJORS[major].wal_overwrite_flag == defined(server / "access/xlog_internal.h", "XLP_FIRST_IS_OVERWRITE_CONTRECORD")
     assert MAJORS[major].wal_page_magic == defined(server / "access/xlog_internal.h", "XLOG_PAGE_MAGIC")
     assert MAJORS[major].control_version == defined(server / "catalog/pg_control.h", "PG_CONTROL_VERSION")
 
 
 def test_the_scanner_in_c_knows_the_same_majors() -> None:
-    found = re.search(r"known_magics\[\] = \{(.*?)\}", WALSTREAM.read_text())
-    assert found is not None
-    assert [int(magic, 16) for magic in found[1].split(",")] == [major.wal_page_magic for major in MAJORS.values()]
+    found = [(int(magic, 16), int(flag)) for magic, flag in re.findall(r"\{(0xD1\w\w), (\d)\}", WALSTREAM.read_text())]
+    assert found == [(major.wal_page_magic, major.wal_overwrite_flag) for major in MAJORS.values()]
+
+
+def test_only_one_header_knows_how_the_majors_differ() -> None:
+    files = [path for path in (REPOSITORY / "postgres_ext").rglob("*.[ch]") if path.name != "majors.h"]
+    assert len(files) > 100
+    # A cast to the struct of a setting's type compiles in every major, but is right only before 19.
+    by_hand = r"PG_VERSION_NUM *[<>=]|NEON_SINCE|struct config_(?!generic)\w+ \*\)"
+    assert [path for path in files if re.search(by_hand, path.read_text())] == []
 
 
 def test_what_is_not_supported_is_refused_with_what_is() -> None:
-    with pytest.raises(ConfigError, match="Postgres 14 is not supported for WAL: only 15, 16, 17 and 18 are"):
+    with pytest.raises(ConfigError, match="Postgres 14 is not supported: only 15 to 19 are"):
         postgres_major(14)
-    with pytest.raises(ConfigError, match="Postgres 16 is not supported for computes: only 15 and 17 are"):
-        postgres_major(16, "computes", (15, 17))
-    assert postgres_major(17, "computes", COMPUTE_MAJORS) is MAJORS[17]

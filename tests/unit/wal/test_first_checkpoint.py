@@ -102,7 +102,7 @@ def test_the_segment_of_an_unaligned_start_exists() -> None:
 
 def test_slru_pages_cover_what_startup_reads() -> None:
     made = make_first_checkpoint(CONTROL.to_bytes(), Lsn(0x2000028), Lsn(0), 15)
-    assert made.slru_pages() == {"pg_xact": 2, "pg_multixact/offsets": 2, "pg_multixact/members": 5}
+    assert made.slru_pages(15) == {"pg_xact": 2, "pg_multixact/offsets": 2, "pg_multixact/members": 5}
 
 
 def test_damaged_and_unsupported_input_is_refused() -> None:

@@ -28,7 +28,7 @@ def test_page_header_round_trip() -> None:
             parse_page_header(long[:length])
     with pytest.raises(ValueError, match="not the start"):
         build_page_header(100, pg_major=15, system_identifier=9)
-    with pytest.raises(ConfigError, match="Postgres 12 is not supported for WAL: only 15, 16, 17 and 18 are"):
+    with pytest.raises(ConfigError, match="Postgres 12 is not supported: only 15 to 19 are"):
         build_page_header(8192, pg_major=12, system_identifier=9)
 
 

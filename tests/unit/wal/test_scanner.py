@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from neon_services.ground.lsn import Lsn
+from neon_services.ground.postgres_majors import MAJORS
 from neon_services.wal.framing import (
-    XLP_FIRST_IS_OVERWRITE_CONTRECORD,
     build_page_header,
     build_record,
     place_record,
@@ -146,7 +146,7 @@ def test_overwritten_record_is_forgotten(make: Make) -> None:
         wal.put(lsn, part)
     page = wal.start + 2 * 8192  # the writer died here and began anew on this page
     header = build_page_header(
-        page, pg_major=MAJOR, system_identifier=42, segment_size=SMALL_SEGMENT, info=XLP_FIRST_IS_OVERWRITE_CONTRECORD
+        page, pg_major=MAJOR, system_identifier=42, segment_size=SMALL_SEGMENT, info=MAJORS[MAJOR].wal_overwrite_flag
     )
     again = build_record(0, 0xD0, struct.pack("<Qq", kept, 0), prev_lsn=wal.starts[-1])
     wal.put(page, header + again)

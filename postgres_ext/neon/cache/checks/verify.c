@@ -62,8 +62,36 @@ stamp_of(const NeonRelFile *file)
 static bool
 is_candidate(BufferDesc *buffer)
 {
-	return (pg_atomic_read_u32(&buffer->state) & (BM_VALID | BM_PERMANENT)) == (BM_VALID | BM_PERMANENT) &&
+	return (NeonBufferState(buffer) & (BM_VALID | BM_PERMANENT)) == (BM_VALID | BM_PERMANENT) &&
 		buffer->tag.forkNum == MAIN_FORKNUM && PageGetLSN(BufferGetPage(BufferDescriptorGetBuffer(buffer))) > neon_map->base_lsn;
+}
+
+/* False if somebody changes the page now.  That process may be waiting for this one, so this never waits. */
+static bool
+copy_page(BufferDesc *buffer)
+{
+	char	   *page = BufferGetPage(BufferDescriptorGetBuffer(buffer));
+#if NEON_LOCK_IN_STATE
+	/* A writer that comes and goes between the two looks at the lock leaves a new LSN, unless the mask hides its change. */
+	XLogRecPtr	lsn = PageGetLSN(page);
+
+	pg_read_barrier();
+	if (NeonBufferState(buffer) & BM_LOCK_VAL_EXCLUSIVE)
+		return false;
+	pg_read_barrier();
+	memcpy(sample.page.data, page, BLCKSZ);
+	pg_read_barrier();
+	if (NeonBufferState(buffer) & BM_LOCK_VAL_EXCLUSIVE)
+		return false;
+	pg_read_barrier();
+	return PageGetLSN(page) == lsn;
+#else
+	if (!LWLockConditionalAcquire(BufferDescriptorGetContentLock(buffer), LW_SHARED))
+		return false;
+	memcpy(sample.page.data, page, BLCKSZ);
+	LWLockRelease(BufferDescriptorGetContentLock(buffer));
+	return true;
+#endif
 }
 
 /* The lock of the buffer mapping keeps the page in its buffer.  A pin would, too, but would make vacuum skip the page. */
@@ -76,21 +104,17 @@ copy_buffer(BufferDesc *buffer)
 
 	if (!LWLockConditionalAcquire(BufMappingPartitionLock(hash), LW_SHARED))
 		return;
-	if (BufTableLookup(&tag, hash) == buffer->buf_id && LWLockConditionalAcquire(BufferDescriptorGetContentLock(buffer), LW_SHARED))
+	if (BufTableLookup(&tag, hash) == buffer->buf_id && memcmp(&tag, &buffer->tag, sizeof(tag)) == 0 && is_candidate(buffer) &&
+		copy_page(buffer))
 	{
-		if (memcmp(&tag, &buffer->tag, sizeof(tag)) == 0 && is_candidate(buffer))
-		{
-			memcpy(sample.page.data, BufferGetPage(BufferDescriptorGetBuffer(buffer)), BLCKSZ);
-			sample.file = (NeonRelFile) {NeonBufferLocator(tag), NEON_NO_BACKEND};
-			sample.block = tag.blockNum;
-			sample.stamp = stamp_of(&sample.file);
-			sample.round = neon_round();
-			sample.taken_at = GetCurrentTimestamp();
-			sample.tag = tag;
-			sample.buffer = buffer;
-			sample.lsn = Max(known_lsn, PageGetLSN(sample.page.data));
-		}
-		LWLockRelease(BufferDescriptorGetContentLock(buffer));
+		sample.file = (NeonRelFile) {NeonBufferLocator(tag), NEON_NO_BACKEND};
+		sample.block = tag.blockNum;
+		sample.stamp = stamp_of(&sample.file);
+		sample.round = neon_round();
+		sample.taken_at = GetCurrentTimestamp();
+		sample.tag = tag;
+		sample.buffer = buffer;
+		sample.lsn = Max(known_lsn, PageGetLSN(sample.page.data));
 	}
 	LWLockRelease(BufMappingPartitionLock(hash));
 	/* the pages of an imported cluster can have any LSN */

@@ -40,6 +40,7 @@ static const char *const directories[] = {"pg_xact/", "pg_multixact/members/", "
 static bool
 parse_segment_path(const char *path, uint8 *kind, uint32 *segment)
 {
+	unsigned long number;
 	char		rest;
 
 	for (*kind = 0; *kind < lengthof(directories); (*kind)++)
@@ -47,7 +48,7 @@ parse_segment_path(const char *path, uint8 *kind, uint32 *segment)
 		size_t		length = strlen(directories[*kind]);
 
 		if (strncmp(path, directories[*kind], length) == 0)
-			return sscanf(path + length, "%6X%c", segment, &rest) == 1;
+			return sscanf(path + length, "%15lX%c", &number, &rest) == 1 && (*segment = (uint32) number) == number;
 	}
 	return false;
 }

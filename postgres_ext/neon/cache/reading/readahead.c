@@ -61,7 +61,7 @@ peek_buffer(const NeonMapEntry *entry, ForkNumber fork, BlockNumber block)
 		return -1;
 	id = BufTableLookup(&tag, hash);
 	LWLockRelease(BufMappingPartitionLock(hash));
-	return id >= 0 && (pg_atomic_read_u32(&GetBufferDescriptor(id)->state) & BM_VALID) ? id : -1;
+	return id >= 0 && (NeonBufferState(GetBufferDescriptor(id)) & BM_VALID) ? id : -1;
 }
 
 /* entry may be NULL. */

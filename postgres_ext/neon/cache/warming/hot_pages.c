@@ -47,7 +47,7 @@ keep_shared_buffers(int next, int64 *budget)
 
 	for (; next < NBuffers && fetched < STEP_BLOCKS; next++)
 	{
-		uint32		state = pg_atomic_read_u32(&GetBufferDescriptor(next)->state);
+		uint64		state = NeonBufferState(GetBufferDescriptor(next));
 		BufferTag	tag = GetBufferDescriptor(next)->tag;
 		NeonRelFile file = {NeonBufferLocator(tag), NEON_NO_BACKEND};
 		NeonMapEntry *entry;

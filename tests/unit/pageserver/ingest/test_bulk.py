@@ -75,13 +75,19 @@ def end_record(rng, major, *, commits, subxids=(), relations=(), prepared=0, ori
     return (info | HAS_INFO, time + struct.pack("<I", xinfo) + b"".join(parts.values())) if xinfo else (info, time)
 
 
+def multixact_layout(major):
+    """How a record begins, how many offsets a page has, and after which one they wrap around."""
+    return ("<I4xQ", 1024, 2**64 - 1) if major >= 19 else ("<II", 2048, MASK)
+
+
 def write_history(wal, seed, major, start):
     """Write a random history of several sessions, and yield after each step."""
     rng, (xid, multi, offset), running, prepared = random.Random(seed), start, {}, set()
-    wal.add(XLOG, SHUTDOWN, checkpoint(next_full_xid=xid, next_multi=multi, next_multi_offset=offset))
+    wal.add(XLOG, SHUTDOWN, checkpoint(major, next_full_xid=xid, next_multi=multi, next_multi_offset=offset))
     wal.add(XLOG, 0x60, settings(track_commit_timestamp=True))
     wal.add(DBASE, 0x10, struct.pack("<II", 5, 1663))
     page_number = "<q" if major >= 17 else "<i"
+    multixact_head, per_page, offset_mask = multixact_layout(major)
 
     def assign():
         nonlocal xid
@@ -106,10 +112,10 @@ def write_history(wal, seed, major, start):
                     wal.add(XACT, 0x50, struct.pack("<I", top) + counted(subxids), xid=subxids[-1])
             case "multi":
                 members = [(rng.choice(running[top] or [top]), rng.randrange(6)) for _ in range(rng.choice([2, 3, 90]))]
-                wal.add(MULTIXACT, 0x20, struct.pack("<II", multi, offset) + counted(members, "II"), xid=top)
-                multi, offset = max(multi + 1 & MASK, 1), max(offset + len(members) & MASK, 1)
-                if multi % 2048 == 0:
-                    wal.add(MULTIXACT, 0x00, struct.pack(page_number, multi // 2048))
+                wal.add(MULTIXACT, 0x20, struct.pack(multixact_head, multi, offset) + counted(members, "II"), xid=top)
+                multi, offset = max(multi + 1 & MASK, 1), max(offset + len(members) & offset_mask, 1)
+                if multi % per_page == 0:
+                    wal.add(MULTIXACT, 0x00, struct.pack(page_number, multi // per_page))
             case "lock":
                 locks = [(top, 5, rng.randrange(1, 200)) for _ in range(rng.choice([1, 1, 90]))]
                 wal.add(STANDBY, 0x00, counted(locks, "III"), xid=top)
@@ -128,7 +134,7 @@ def write_history(wal, seed, major, start):
         yield
 
 
-def functional_records(meaning):
+def functional_records(meaning, major):
     """Yield the SLRU, page and functional record of each change that one WAL record makes."""
 
     def by_page(ids, per_page):
@@ -146,16 +152,23 @@ def functional_records(meaning):
             time_us = meaning.origin_time_us or meaning.time_us
             yield keys.COMMIT_TS, page, one.commit_ts_set([xids[place] for place in places], time_us, meaning.origin_id)
     elif isinstance(meaning, md.MultiXactCreate):
-        multi, offsets = meaning.multixact, [meaning.offset + place & MASK for place in range(len(meaning.members))]
-        following, end = multi + 1 & MASK or 1, offsets[-1] + 1 & MASK or 1
-        if multi // 2048 == following // 2048:
+        _, per_page, mask = multixact_layout(major)
+        multi, offsets = meaning.multixact, [meaning.offset + place & mask for place in range(len(meaning.members))]
+        following, end = multi + 1 & MASK or 1, offsets[-1] + 1 & mask or 1
+        if major >= 19:
+            ids, values = [multi, following], [meaning.offset, end]
+            for page, places in by_page(ids, per_page):
+                record = struct.pack(f">II{len(places)}Q", 9, ids[places[0]], *(values[place] for place in places))
+                yield keys.MULTIXACT_OFFSETS, page, record
+        elif multi // 2048 == following // 2048:
             yield keys.MULTIXACT_OFFSETS, multi // 2048, one.multixact_offsets_set(multi, meaning.offset, end)
         else:
             yield keys.MULTIXACT_OFFSETS, multi // 2048, one.multixact_offset_create(multi, meaning.offset)
             yield keys.MULTIXACT_OFFSETS, following // 2048, one.multixact_offset_create(following, end)
         for page, places in by_page(offsets, 1636):
             members = [meaning.members[place] for place in places]
-            yield keys.MULTIXACT_MEMBERS, page, one.multixact_members_create(offsets[places[0]], members)
+            first = offsets[places[0]] % 1636 if major >= 19 else offsets[places[0]]
+            yield keys.MULTIXACT_MEMBERS, page, one.multixact_members_create(first, members)
 
 
 async def ingested(seed, major, start, cut_chance):
@@ -189,7 +202,7 @@ async def values(timeline, halves, lsn):
     return {key: value if isinstance(value, bytes) else type(value) for key, value in zip(halves, found, strict=True)}
 
 
-@pytest.mark.parametrize(("seed", "major", "start"), [(1, 15, STARTS[0]), (2, 18, STARTS[1])])
+@pytest.mark.parametrize(("seed", "major", "start"), [(1, 15, STARTS[0]), (2, 18, STARTS[1]), (5, 19, STARTS[1])])
 async def test_slrus_have_the_records_and_pages_of_one_record_after_another(seed, major, start, monkeypatch):
     monkeypatch.setattr(SlruTip, "image_interval", 20)
     timeline, rows, records = await ingested(seed, major, start, 0.05)
@@ -203,9 +216,9 @@ async def test_slrus_have_the_records_and_pages_of_one_record_after_another(seed
             case md.MultiXactCreate():
                 counters = CheckPoint.parse(await timeline.get(*keys.CHECKPOINT, record.end_lsn))
                 assert counters.next_multi == (meaning.multixact + 1 & MASK or 1)
-                assert counters.next_multi_offset == meaning.offset + len(meaning.members) & MASK
+                assert counters.next_multi_offset == meaning.offset + len(meaning.members) & multixact_layout(major)[2]
                 assert all((counters.next_full_xid - 1 - xid) & MASK < 1 << 31 for xid, _ in meaning.members)
-        for kind, page, value in functional_records(meaning):
+        for kind, page, value in functional_records(meaning, major):
             key = keys.slru_page(kind, page)
             pages[key] = apply(pages.get(key, ZERO_PAGE), value, record.end_lsn, 0)
             expected.append((key, record.end_lsn, NATIVE, value))
@@ -214,7 +227,7 @@ async def test_slrus_have_the_records_and_pages_of_one_record_after_another(seed
     assert {hi >> 40 & 0xFFFF for hi, _ in pages} == {0, 1, 2, 3} and len(pages) > 8
 
 
-@pytest.mark.parametrize(("seed", "major", "start"), [(3, 15, STARTS[1]), (4, 17, STARTS[0])])
+@pytest.mark.parametrize(("seed", "major", "start"), [(3, 15, STARTS[1]), (4, 17, STARTS[0]), (6, 19, STARTS[1])])
 async def test_no_value_depends_on_where_the_batches_end(seed, major, start):
     (whole, rows, records), (pieces, more_rows, _) = [await ingested(seed, major, start, chance) for chance in (0, 1)]
     hi, first_slot = keys.open_transaction_slot(0)

@@ -57,7 +57,7 @@ def empty_timeline(pg_version: int = 15) -> Timeline:
     rows = RowBuilder(b"")
     rows.put_image(keys.DB_DIRECTORY, START, encode_databases({}))
     rows.put_image(keys.TWOPHASE_DIRECTORY, START, encode_prepared((), pg_version))
-    rows.put_image(keys.CHECKPOINT, START, make_checkpoint())
+    rows.put_image(keys.CHECKPOINT, START, checkpoint(pg_version))
     for kind in (keys.CLOG, keys.MULTIXACT_OFFSETS, keys.MULTIXACT_MEMBERS):
         rows.put_image(keys.slru_directory(kind), START, encode_segments({0}))
         rows.put_image(keys.slru_segment_size(kind, 0), START, struct.pack("<I", 1))
@@ -122,8 +122,9 @@ COMMIT, PREPARE, ABORT, COMMIT_PREPARED, ABORT_PREPARED, HAS_INFO = 0x00, 0x10, 
 SHUTDOWN, ONLINE = 0x00, 0x10
 
 
-def checkpoint(**fields):
-    return replace(CheckPoint.parse(make_checkpoint()), **fields).to_bytes()
+def checkpoint(major=15, **fields):
+    of_major = {"logical_decoding": False} if major >= 19 else {}
+    return replace(CheckPoint.parse(make_checkpoint()), **of_major | fields).to_bytes()
 
 
 def state_file(xid, subxids=(), origin_lsn=0):

@@ -177,7 +177,11 @@ _SLOTS = "FROM pg_replication_slots WHERE slot_name ~ %s"
 
 async def check_publisher(session: Session, exclusions: Exclusions) -> list[str]:
     """Check the source and return the warnings. Raises NeonError for whatever would fail later, here or at the source."""
-    if await column(session, "SELECT 1 WHERE current_setting('wal_level') <> 'logical'"):
+    # A server that has the second setting turns logical decoding on for the first slot.
+    ((level, on_demand),) = await rows(
+        session, "SELECT current_setting('wal_level'), current_setting('effective_wal_level', true)"
+    )
+    if level == "minimal" or (level != "logical" and not on_demand):
         raise NeonError("logical replication needs wal_level = logical at the source: set it there, and restart it")
     if await column(session, "SELECT 1 WHERE NOT has_database_privilege(current_database(), 'CREATE')"):
         raise NeonError("the role may not create a publication: grant it CREATE on the database")

@@ -9,6 +9,7 @@ from neon_services.compute.catalog.privileges import GRANTABLE_ROLES, LOGICAL_RO
 from neon_services.compute.jobs.follow.follower import some
 from neon_services.compute.postgres_conf import SUPERUSER
 from neon_services.compute.sessions import execute
+from neon_services.ground.postgres_majors import postgres_major
 from neon_services.source.sessions import Session, column, rows
 
 _ROLES = "SELECT oid::text, rolname FROM pg_roles WHERE rolname !~ '^pg_' AND rolname <> ALL(%s)"
@@ -111,7 +112,8 @@ async def copy_roles(here: Session, theirs: Roles, known: dict[str, str], privil
         if statements := [*undone, *(fact for fact in theirs.facts if fact not in facts)]:
             await here.execute(";".join(statements).encode())
     await execute(here, "GRANT ALL ON DATABASE {} TO {}", here.info.dbname, privileged_role)
-    if here.info.server_version >= 170000 and any("transaction_timeout=" in fact for fact in theirs.facts):
+    has_timeout = postgres_major(here.info.server_version // 10000).has_transaction_timeout
+    if has_timeout and any("transaction_timeout=" in fact for fact in theirs.facts):
         # It would end the copy of a large table.
         await execute(here, "ALTER ROLE CURRENT_USER IN DATABASE {} SET transaction_timeout = 0", here.info.dbname)
     return statements
