@@ -140,12 +140,15 @@ listens(void)
 	LOCAL_FCINFO(call, 0);
 	ReturnSetInfo rows = {.type = T_ReturnSetInfo,.econtext = CreateStandaloneExprContext(),.allowedModes = SFRM_ValuePerCall};
 	FmgrInfo	function;
+	bool		found = false;
 
 	fmgr_info(F_PG_LISTENING_CHANNELS, &function);
 	InitFunctionCallInfoData(*call, &function, 0, InvalidOid, NULL, (Node *) &rows);
-	(void) FunctionCallInvoke(call);
+	/* to its end, because it may be scanning a hash table */
+	for ((void) FunctionCallInvoke(call); rows.isDone != ExprEndResult; (void) FunctionCallInvoke(call))
+		found = true;
 	FreeExprContext(rows.econtext, true);
-	return rows.isDone != ExprEndResult;
+	return found;
 }
 
 /* Those that only utility statements change, and whose check needs a transaction. */

@@ -19,6 +19,19 @@ _PARTS = ("src/test/regress/", "src/test/isolation/")
 _LIBRARIES = ("regress.so", "refint.so", "autoinc.so")
 #: For a server that is not Debian's: the release and the major of the tests. No release has 16 or 19.
 _BORROWED = {15: ("bookworm", 15), 16: ("bookworm", 15), 17: ("trixie", 17), 18: ("sid", 18), 19: ("sid", 18)}
+#: What the tests of the major before need. No two servers print the same OID, xid or LSN.
+_EDITS = {
+    16: {
+        "parallel_schedule": r"s/\nignore:[^\n]*//g",  # a syntax error in 16
+        "sql/rules.sql": "s/reltoastrelid, relkind, relfrozenxid/relkind/g",  # 16 turns no table into a view
+    },
+    19: {
+        "sql/stats_import.sql": r"s/SELECT \*\nFROM pg_stats/SELECT to_jsonb(pg_stats) - 'tableid' FROM pg_stats/g",
+        "sql/sequence.sql": r"s/\* FROM pg_get_sequence_data/last_value, is_called FROM pg_get_sequence_data/",
+        # without statistics, the planner starts 30,000 pairs of workers
+        "sql/join_hash.sql": r"s/alter table join_bar set [^\n]*/& analyze join_bar;/",
+    },
+}
 
 
 def fetch_tests(major: int) -> Path:
@@ -63,15 +76,8 @@ def _borrow_tests(major: int) -> Path:
             with download_source(f"postgresql-{source_major}", release, oldest=True) as archive:
                 _unpack(archive, scratch)
             _compile(major, scratch / "regress")
-            if major == 16:
-                sh("sed", "-i", "/^ignore:/d", scratch / "regress/parallel_schedule")  # a syntax error in 16
-                # 16 turns no table into a view, so this would print an OID and an xid, which no two servers share
-                sh("sed", "-i", "s/reltoastrelid, relkind, relfrozenxid/relkind/", scratch / "regress/sql/rules.sql")
-            if major == 19:  # likewise, pg_stats now has the table's OID
-                edit = r"s/SELECT \*\nFROM pg_stats/SELECT to_jsonb(pg_stats) - 'tableid' FROM pg_stats/g"
-                sh("sed", "-zi", edit, scratch / "regress/sql/stats_import.sql")
-                # without statistics, 19 chooses a plan that starts 30,000 pairs of workers
-                sh("sed", "-i", "/^alter table join_bar set/a analyze join_bar;", scratch / "regress/sql/join_hash.sql")
+            for name, edit in _EDITS.get(major, {}).items():
+                sh("sed", "-zi", edit, scratch / "regress" / name)
             (scratch / "psql").symlink_to(programs / "psql")
     return target
 
