@@ -13,13 +13,17 @@ pytestmark = pytest.mark.long
 _DATA = """
 create table t (id int primary key, v int, body text); insert into t select g, 0 from generate_series(1, 20000) g;
 update t set body = repeat(md5(id::text), 1000) where id < 5;
-select lo_from_bytea(4711, 'a large object')
+select lo_from_bytea(4711, 'a large object'); grant select on large object 4711 to public
 """
 #: Each of these rows gets a multixact of its own, without which nobody can tell that its old version is dead.
 _UPDATE_SHARED_ROWS = "do $$ begin for i in 1..3000 loop update t set v = v + 1 where id = i; commit; end loop; end $$"
 _ANSWERS = """select count(*), sum(v), md5(string_agg(body, '' order by id)), lo_get(4711),
+    (select lomacl::text from pg_largeobject_metadata),
     (select count(*) from pg_check_visible('t')), (select count(*) from verify_heapam('t')) from t"""
-_MEMBERS = "select m, array(select x::text from pg_get_multixact_members(m::text::xid) x) from generate_series(1, 2999) m"
+#: pg_upgrade drops the members that have only locked a row.
+_UPDATERS = (
+    "select m, x::text from generate_series(1, 2999) m, pg_get_multixact_members(m::text::xid) x where mode = 'nokeyupd'"
+)
 
 
 @pytest.fixture(scope="module")
@@ -43,10 +47,10 @@ def test_an_upgraded_branch_has_the_rows_and_multixacts_of_its_parent(whole, maj
     query(_DATA)
     query("vacuum t")
     update_shared_rows(project)
-    members = query(_MEMBERS)
-    assert all(len(found) == 2 for _, found in members)
+    updaters = query(_UPDATERS)
+    assert len(updaters) > 1024  # more than one page of offsets
     upgraded = project.upgrade(19)
-    assert (project.major(upgraded), query(_MEMBERS, upgraded)) == (19, members)
+    assert (project.major(upgraded), query(_UPDATERS, upgraded)) == (19, updaters)
     assert as_root(_ANSWERS, branch=upgraded) == as_root(_ANSWERS)
     for branch in (None, upgraded):
         update_shared_rows(project, branch)

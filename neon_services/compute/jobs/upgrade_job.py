@@ -41,11 +41,12 @@ class UpgradeJob:
         outcome, began = Outcome(), time.monotonic()
         try:
             await self._fetch()
+            placeholders = {file.st_ino for file in map(Path.stat, self._upgrade.old.data.glob("base/*/*")) if not file.st_size}
             log.info("fetched the catalogs after %.1f s", time.monotonic() - began)
             settings = {option.name: option.value for option in self._spec.settings}
             await self._upgrade.run(privileged_role, in_place=self._target.in_place, settings=settings)
             log.info("pg_upgrade has ended after %.1f s", time.monotonic() - began)
-            await self._store()
+            await self._store(placeholders)
             log.info("timeline %s is stored after %.1f s", self._target.timeline_id, time.monotonic() - began)
         except (NeonError, OSError, psycopg.Error) as error:
             outcome = Outcome(str(error).strip() or type(error).__name__, isinstance(error, Objection | psycopg.Error))
@@ -71,9 +72,9 @@ class UpgradeJob:
             raise NeonError(f"cannot unpack the catalogs: {complaint[-500:].decode(errors='replace')}")
         Path(tar.name).unlink()
 
-    async def _store(self) -> None:
+    async def _store(self, placeholders: set[int]) -> None:
         spec, new = self._spec, self._upgrade.new
-        own, transferred = _sort_out(new.data)
+        own, transferred = _sort_out(new.data, placeholders)
         client = await connect(spec.pageserver, spec.ttid, spec.storage_auth_token)
         try:
             await client.start_copy_both(f"upgrade {spec.ttid.tenant_id} {self._target.timeline_id} {self._source} {new.major}")
@@ -89,10 +90,13 @@ class UpgradeJob:
             client.close()
 
 
-def _sort_out(data: Path) -> tuple[list[str], list[str]]:
-    """Return the files that the new major has made, and the placeholders. Raises Objection."""
+def _sort_out(data: Path, placeholders: set[int]) -> tuple[list[str], list[str]]:
+    """Return the files that must be stored, and those whose inodes are among the placeholders. Raises Objection.
+
+    pg_upgrade may also link a catalog that it has read, such as pg_largeobject_metadata. That is stored like a new file.
+    """
     names = sorted(filter(STORED_FILE.fullmatch, (str(path.relative_to(data)) for path in data.rglob("*"))))
-    transferred = {name for name in names if (data / name).stat().st_nlink > 1}
+    transferred = {name for name in names if (file := (data / name).stat()).st_nlink > 1 and file.st_ino in placeholders}
     if written := [name for name in transferred if (data / name).stat().st_size]:
         raise Objection(f"the user relation {min(written)} was written during pg_upgrade, perhaps by an extension")
     # pg_upgrade leaves the other forks of a transferred relation as the restore of its schema has made them

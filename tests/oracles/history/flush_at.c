@@ -25,6 +25,11 @@
 #include "utils/resowner.h"
 #include "utils/wait_event.h"
 
+#ifdef CHECKPOINT_FAST
+#define CHECKPOINT_IMMEDIATE CHECKPOINT_FAST
+#define CHECKPOINT_FLUSH_ALL CHECKPOINT_FLUSH_UNLOGGED
+#endif
+
 PG_MODULE_MAGIC;
 
 PGDLLEXPORT void _PG_init(void);
