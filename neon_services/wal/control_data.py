@@ -160,7 +160,8 @@ class ControlFile:
         if crc32c.crc32c(bytes(data[: layout.size])) != crc:
             raise CorruptionError("pg_control has a wrong checksum: restore it from a backup or take a new basebackup")
         values = dict(zip(names, layout.unpack_from(data), strict=True))
-        return cls(**values | {"checkpoint": CheckPoint.parse(values["checkpoint"])})
+        values["checkpoint"] = CheckPoint.parse(values["checkpoint"])
+        return cls(**values)
 
     def with_parameters(self, change: bytes) -> "ControlFile":
         """The file after recovery has replayed an XLOG_PARAMETER_CHANGE record with this main data."""
