@@ -163,33 +163,33 @@ omit_outdated_indexes(Oid table, RelOptInfo *relation)
 }
 
 #if NEON_SIMPLE_REL_HOOK
-#define relation_hook build_simple_rel_hook
-static build_simple_rel_hook_type previous_hook = NULL;
+#define RELATION_HOOK build_simple_rel_hook
+static build_simple_rel_hook_type previous_planning = NULL;
 
 static void
 plan_relation(PlannerInfo *root, RelOptInfo *relation, RangeTblEntry *entry)
 {
 	if (entry->rtekind == RTE_RELATION)
 		omit_outdated_indexes(entry->relid, relation);
-	if (previous_hook != NULL)
-		previous_hook(root, relation, entry);
+	if (previous_planning != NULL)
+		previous_planning(root, relation, entry);
 }
 #else
-#define relation_hook get_relation_info_hook
-static get_relation_info_hook_type previous_hook = NULL;
+#define RELATION_HOOK get_relation_info_hook
+static get_relation_info_hook_type previous_planning = NULL;
 
 static void
 plan_relation(PlannerInfo *root, Oid table, bool is_parent, RelOptInfo *relation)
 {
 	omit_outdated_indexes(table, relation);
-	if (previous_hook != NULL)
-		previous_hook(root, table, is_parent, relation);
+	if (previous_planning != NULL)
+		previous_planning(root, table, is_parent, relation);
 }
 #endif
 
 void
 neon_omit_outdated_indexes(void)
 {
-	previous_hook = relation_hook;
-	relation_hook = plan_relation;
+	previous_planning = RELATION_HOOK;
+	RELATION_HOOK = plan_relation;
 }

@@ -138,7 +138,8 @@ DEVIATIONS = [
         twin="suites-evicting aging",
     ),
     Deviation(
-        "integration/compute/test_restarts.py integration/compute/test_compute_lazy_xact.py integration/backup/test_backup.py",
+        "integration/compute/test_restarts.py integration/compute/test_compute_lazy_xact.py integration/backup/test_backup.py"
+        " postgres_19/test_storage.py",
         (AUTOVACUUM,),
         "They compare pages, counters or old xids, which autovacuum would change at a moment of its own.",
         twin="suites history",

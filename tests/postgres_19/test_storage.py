@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 
 @pytest.fixture(scope="module")
 def compute(cluster: Cluster) -> Compute:  # noqa: F811
-    made = cluster.make_compute("compute1", autovacuum="off")
+    made = cluster.make_compute("compute1")
     made.start()
     made.query("create extension pg_visibility; create extension amcheck")
     return made
@@ -27,10 +27,10 @@ def lose(compute: Compute) -> None:
 
 
 def test_pages_that_a_scan_or_a_copy_has_marked_stay_all_visible(compute: Compute) -> None:
-    compute.query("create table scanned as select generate_series(1, 50000) id")
+    compute.query("create table scanned with (autovacuum_enabled = false) as select generate_series(1, 50000) id")
     compute.query("select count(*) from scanned")
     with compute.connect() as session, session.transaction():
-        session.execute("create table frozen (id int)")
+        session.execute("create table frozen (id int) with (autovacuum_enabled = false)")
         with session.cursor().copy("copy frozen from stdin (freeze)") as copy:
             copy.write("1\n" * 50000)
     summary = """select pg_visibility_map_summary(t)::text, (select count(*) from pg_visibility(t) where pd_all_visible),

@@ -79,7 +79,8 @@ def run() -> None:
         cluster.variables["firewall_client_networks"] = cluster.variables.pop("firewall_client_network")
         blocking = ["ipproto", "udp", "dport", "51820", "blackhole"]  # as a provider's firewall, which no host can list
         cluster.lab("exec", "two", "--", "ip", "rule", "add", *blocking)
-        cluster.play("site.yml", fails_with=f"from {cluster.address('one')} to UDP port 51820 of {named['two']}")
+        source, peer = cluster.address("one"), named["two"]
+        cluster.play("site.yml", fails_with=f"from {source} to UDP port 51820 of {peer}")
         if cluster.lab("exec", "one", "--", "find", "/etc/systemd/system", "-name", "safekeeper*"):
             raise Failed("site.yml has installed a service although the mesh is blocked")
         cluster.lab("exec", "two", "--", "ip", "rule", "delete", *blocking)

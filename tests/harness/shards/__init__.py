@@ -295,7 +295,6 @@ SHARDS = {
         "neon_native/ postgres_ext/waldec/ pageserver/read/ pageserver/layers/ pageserver/timeline/ tests/fuzz/ tests/races/",
         [Part("fuzzers", "pytest -q tests/fuzz tests/races")],
     ),
-    "postgres-16": Shard(_OTHER_MAJORS, _of_major(16)),
     "other-major": Shard(
         f"{_DIFFERS_BY_MAJOR} compute/node/pooler tests/oracles/suites/ tests/oracles/pgvector/"
         " tests/oracles/extensions/ */extensions.py",
@@ -316,8 +315,9 @@ SHARDS = {
             Part("extensions", f"{_EXTENSIONS} {_EXTENSIONS_SUITES}"),
         ],
     ),
-    "postgres-18": Shard(
-        _OTHER_MAJORS, [*_of_major(18), Part("features-18", "python -m tests.harness.majors 18 pytest -q tests/postgres_18")]
+    "postgres-16-18": Shard(
+        _OTHER_MAJORS,
+        [*_of_major(16), *_of_major(18), Part("features-18", "python -m tests.harness.majors 18 pytest -q tests/postgres_18")],
     ),
     "postgres-19": Shard(
         _OTHER_MAJORS,

@@ -167,4 +167,4 @@ def test_defaults_take_the_major_of_each_release(load, path):
 def test_init_proposes_the_newest_released_major_on_which_computes_are_verified(load):
     majors = load("module_utils/neon_majors.py")
     assert majors.NEWEST_RELEASED == postgres_majors.NEWEST_RELEASED
-    assert majors.NEWEST_RELEASED in postgres_majors.COMPUTE_MAJORS and str(majors.NEWEST_RELEASED) in majors.SUPPORTED
+    assert majors.NEWEST_RELEASED in postgres_majors.MAJORS and str(majors.NEWEST_RELEASED) in majors.SUPPORTED
