@@ -138,7 +138,13 @@ def with_direct_call(server: Path, copy: Path, caller: int, callee: int) -> None
 def test_a_direct_call_is_refused(ground: Ground, compute: Database, callee: str) -> None:
     """Wherever a compiler could put one: in smgr.c, and with link-time optimization in any function, also a static one."""
     base, _, _ = ground
-    server, patched = compute.bin / "postgres", base / "postgres-with-a-direct-call"
+    # An unpacked server finds its modules and its shared files relative to its own path.
+    root, home = base / callee, f"postgresql/{compute.major}"
+    server, patched = compute.bin / "postgres", root / "lib" / home / "bin/postgres"
+    for link, option in ((root / "lib" / home / "lib", "--pkglibdir"), (root / "share" / home, "--sharedir")):
+        link.parent.mkdir(parents=True)
+        link.symlink_to(run(compute.bin / "pg_config", option).stdout.strip())
+    patched.parent.mkdir()
     callers = {"smgropen": "smgropen"}
     is_lto = "-flto" in run(compute.bin / "pg_config", "--cflags").stdout
     if is_lto:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from neon_services.ground.ids import TimelineId
+from neon_services.ground.postgres_majors import postgres_major
 from tests.harness.waiting import wait_until
 from tests.support.cluster import Cluster, Compute
 from tests.support.compute_fixture import SOURCE_SQL, Database, run, running_stock
@@ -37,7 +38,8 @@ def test_an_existing_server_becomes_a_timeline(cluster: Cluster) -> None:
         old.query("create role postgres superuser login")
         old.stop()
         # as servers are that have lived: with checksums, promoted once, and a transaction that waits for its second phase
-        run(old.bin / "pg_checksums", "--enable", "-D", old.pgdata)
+        if not postgres_major(old.major).initdb_enables_checksums:
+            run(old.bin / "pg_checksums", "--enable", "-D", old.pgdata)
         with (old.pgdata / "postgresql.conf").open("a") as conf:
             conf.write("max_prepared_transactions=5\nrestore_command='false'\n")
         (old.pgdata / "recovery.signal").touch()
