@@ -154,10 +154,10 @@ class Served(Project):
         return self.whole.hosts[self.stored().endpoints[self.endpoint_id].compute_host]
 
     def direct_uri(self):
-        """Past the proxy, to the compute of this moment."""
+        """Past the proxy, in which TLS ends, to the compute of this moment."""
         url = f"{self.whole.control.url}/proxy/api/v1/wake_compute?endpointish={self.endpoint_id}"
         host, port = services.http("GET", url, token=self.whole.token(Scope.PROXY))["address"].split(":")
-        return f"{self.address}&hostaddr={host}&port={port}"
+        return f"{self.address}&hostaddr={host}&port={port}&sslmode=disable&channel_binding=disable"
 
     def wait_until_watched(self):
         """Until the control plane knows that the endpoint runs, and its standby, if it wants one."""
