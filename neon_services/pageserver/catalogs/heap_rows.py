@@ -13,7 +13,6 @@ from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
-from neon_services.pageserver.timeline.slru import first_member
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols import slru_pages as slru
 
@@ -113,10 +112,9 @@ class _Transactions:
         return (await self._page(keys.CLOG, number))[within // 4] >> 2 * (within % 4) & 3 == slru.XID_COMMITTED
 
     async def _first_member(self, multixact: int) -> int:
-        try:
-            return await first_member(self._timeline, multixact, self._lsn)
-        except MissingKey:
-            return 0
+        per_page = slru.multixact_offsets_per_page(self._timeline.pg_version)
+        (number, within), size = divmod(multixact, per_page), PAGE_SIZE // per_page
+        return int.from_bytes((await self._page(keys.MULTIXACT_OFFSETS, number))[size * within : size * (within + 1)], "little")
 
     async def _updater(self, multixact: int) -> int:
         """The member that has updated or deleted the row; 0 when all have only locked it."""
