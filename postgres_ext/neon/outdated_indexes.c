@@ -163,7 +163,6 @@ omit_outdated_indexes(Oid table, RelOptInfo *relation)
 }
 
 #if NEON_SIMPLE_REL_HOOK
-#define RELATION_HOOK build_simple_rel_hook
 static build_simple_rel_hook_type previous_planning = NULL;
 
 static void
@@ -175,7 +174,6 @@ plan_relation(PlannerInfo *root, RelOptInfo *relation, RangeTblEntry *entry)
 		previous_planning(root, relation, entry);
 }
 #else
-#define RELATION_HOOK get_relation_info_hook
 static get_relation_info_hook_type previous_planning = NULL;
 
 static void
@@ -190,6 +188,11 @@ plan_relation(PlannerInfo *root, Oid table, bool is_parent, RelOptInfo *relation
 void
 neon_omit_outdated_indexes(void)
 {
-	previous_planning = RELATION_HOOK;
-	RELATION_HOOK = plan_relation;
+#if NEON_SIMPLE_REL_HOOK
+	previous_planning = build_simple_rel_hook;
+	build_simple_rel_hook = plan_relation;
+#else
+	previous_planning = get_relation_info_hook;
+	get_relation_info_hook = plan_relation;
+#endif
 }
