@@ -7,7 +7,8 @@ backups and without Prometheus. ``patroni.py`` has the peer's tuning.
 
 Each run of write transactions begins after a checkpoint, and lasts for three of the peer's checkpoint intervals, which are
 half as long as ours. By default that gives the peer 15 minutes, and us our default. A shorter run shortens both, and so makes
-the peer write more full pages to its WAL. Loads run without the disks' limits, and no run pays for the one before.
+the peer write more full pages to its WAL. Our pageserver compacts once for each of our checkpoints; by its defaults, it would
+wait for 2.5 GB of WAL or for 100 minutes. Loads run without the disks' limits, and no run pays for the one before.
 """
 
 import argparse
@@ -27,7 +28,11 @@ _STEADY = 0.8  #: the share of its highest rate at which the peer's queue does n
 _COMMIT = "INSERT INTO pgbench_history VALUES (1, 1, 1, 1)"
 _CACHED_READ = "\\set aid random(1, 100000)\nSELECT abalance FROM pgbench_accounts WHERE aid = :aid"
 #: A sequential scan would not fill the shared buffers.
-_WARM_UP = "SET enable_seqscan = off; SET enable_bitmapscan = off; SELECT sum(abalance) FROM pgbench_accounts WHERE aid > 0"
+_BY_INDEX = "SET enable_seqscan = off; SET enable_bitmapscan = off; "
+_WARM_UP = _BY_INDEX + "SELECT sum(abalance) FROM pgbench_accounts WHERE aid > 0"
+_WARM_UP_TPCC = (
+    _BY_INDEX + "SELECT sum(c_balance) FROM customer WHERE c_w_id > 0; SELECT sum(s_ytd) FROM stock WHERE s_w_id > 0"
+)
 _FAILOVER = "from a power loss to the next commit, s"
 Figures = dict[str, float]
 
@@ -39,11 +44,12 @@ def _script(login, text: str, seconds: int, sessions: int) -> clients.Result:
         return clients.pgbench(login, seconds, "-f", script.name, clients=sessions)
 
 
-def _writes(side, disk: str, work) -> clients.Result:
+def _writes(side, login, disk: str, work) -> clients.Result:
     """Run from a settled state, and print what each transaction has cost."""
     side.throttle(UNLIMITED)
     side.settle()
     side.rest()
+    upkeep_before = side.upkeep(login)
     side.throttle(DISKS[disk])
     before, cpu_before, result = side.written(), cpu_seconds(), work()
     spent = ((name, 1e6 * seconds / result.transactions) for name, seconds in (cpu_seconds() - cpu_before).most_common(12))
@@ -52,6 +58,7 @@ def _writes(side, disk: str, work) -> clients.Result:
         for was, (writes, size) in zip(before, side.written(), strict=True)
     )
     say(f"{disk} disks: {result}; each transaction cost the disks {', '.join(costs)}")
+    say(f"the run contained {dict(side.upkeep(login) - upkeep_before)}")
     say(f"and these microseconds of CPU time: {', '.join(f'{name} {microseconds:.0f}' for name, microseconds in spent)}")
     return result
 
@@ -59,10 +66,10 @@ def _writes(side, disk: str, work) -> clients.Result:
 def _pgbench(side, login, options, peers: Figures) -> Iterator[tuple[str, float]]:
     for disk in options.disks:
         name = f"pgbench, {disk} disks, transactions a second"
-        rate = _writes(side, disk, lambda: clients.pgbench(login, options.seconds)).rate
+        rate = _writes(side, login, disk, lambda: clients.pgbench(login, options.seconds)).rate
         yield name, rate
         steady = f"--rate={_STEADY * peers.get(name, rate):.0f}"
-        paced = _writes(side, disk, lambda steady=steady: clients.pgbench(login, max(10, options.seconds // 3), steady))
+        paced = _writes(side, login, disk, lambda steady=steady: clients.pgbench(login, max(10, options.seconds // 3), steady))
         yield f"pgbench, {disk} disks, 99th percentile at the peer's steady rate, ms", paced.p99_ms
 
 
@@ -114,8 +121,9 @@ def _measure(side, options, peers: Figures) -> Iterator[tuple[str, float]]:
     if options.tpcc_gigabytes:
         (login := side.login()).sql("DROP TABLE pgbench_accounts")
         clients.load_tpcc(login, options.tpcc_gigabytes)
+        login.sql(_WARM_UP_TPCC)
         for disk in options.disks:
-            result = _writes(side, disk, lambda: clients.tpcc(login, options.seconds, options.tpcc_gigabytes))
+            result = _writes(side, login, disk, lambda: clients.tpcc(login, options.seconds, options.tpcc_gigabytes))
             yield f"TPC-C, {disk} disks, transactions a second", result.rate
             yield f"TPC-C, {disk} disks, 99th percentile of new orders at full load, ms", result.p99_ms
 

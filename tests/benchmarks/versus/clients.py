@@ -8,7 +8,9 @@ import subprocess
 import tempfile
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from urllib.parse import quote, urlencode
 
@@ -21,6 +23,10 @@ CLIENTS = 32
 _GO_TPC = "github.com/pingcap/go-tpc/cmd/go-tpc@v1.0.12"
 _GO_TPC_FILE = REPOSITORY / "build/clients/go-tpc"
 _SCALE_PER_GB, _WAREHOUSES_PER_GB = 64, 9.5
+_PRIMARY_KEYS = """
+    SELECT conrelid::regclass::text, conname, pg_get_constraintdef(oid) FROM pg_constraint
+    WHERE contype = 'p' AND connamespace = 'public'::regnamespace
+"""
 
 
 @dataclass(frozen=True)
@@ -104,8 +110,30 @@ def _go_tpc(login: Login, gigabytes: float, *arguments: str) -> str:
     return subprocess.run(command, check=True, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT).stdout
 
 
+@cache
+def _tpcc_rows(gigabytes: float) -> tempfile.TemporaryDirectory:
+    return tempfile.TemporaryDirectory()
+
+
 def load_tpcc(login: Login, gigabytes: float) -> None:
-    _go_tpc(login, gigabytes, "prepare", "--no-check", "--threads", "4")
+    """go-tpc creates the tables. It writes their rows to files once for both sides, because its inserts are slow."""
+
+    def copy(file: Path) -> None:
+        statement = f"COPY {file.name.split('.')[1]} FROM STDIN (FORMAT csv, NULL 'NULL')"
+        with file.open() as rows:
+            subprocess.run(["psql", "-Xqc", statement, login.uri], stdin=rows, check=True)
+
+    files = Path(_tpcc_rows(gigabytes).name)
+    prepare = ["prepare", "--no-check", "--threads", "2", "--output-type", "csv", "--output-dir"]
+    with tempfile.TemporaryDirectory() as unused:
+        _go_tpc(login, gigabytes, *prepare, *((unused, "--tables", "warehouse") if any(files.iterdir()) else (str(files),)))
+    keys = login.sql(_PRIMARY_KEYS)  # an index is quicker to build than to fill
+    for table, name, _ in keys:
+        login.sql(f"ALTER TABLE {table} DROP CONSTRAINT {name}")
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(copy, sorted(files.iterdir())))
+    for table, _, definition in keys:
+        login.sql(f"ALTER TABLE {table} ADD {definition}")
     login.sql("VACUUM ANALYZE")
 
 

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from collections import Counter
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
@@ -9,6 +10,7 @@ from datetime import datetime
 from psycopg.conninfo import conninfo_to_dict
 
 from module_utils.neon_sizes import fitting_size
+from neon_services.pageserver.location_config import TENANT_CONF
 from tests.benchmarks.versus.clients import Login
 from tests.benchmarks.versus.site import SERVER, Site
 from tests.harness import profile
@@ -17,6 +19,7 @@ from tests.stories.endpoint import primary
 from tests.stories.layouts import EVERY_SERVICE, SERVERS
 
 _API = "api.db.test"
+_MERGED_LAYERS = TENANT_CONF["compaction_threshold"][1]
 
 
 class Ours(Site):
@@ -27,6 +30,7 @@ class Ours(Site):
         size = {"min_compute_units": low, "compute_units": high, "pg_settings": {"checkpoint_timeout": checkpoint_s}}
         self.variables |= {
             "neon_projects": [{"name": "first", "branches": [{"name": "main", "endpoint": profile.ENDPOINT | size}]}],
+            "pageserver_settings": {"tenant_config": {"checkpoint_timeout": f"{max(1, checkpoint_s // _MERGED_LAYERS)}s"}},
             "projects_hostaddr": "{{ hostvars[groups.proxies[0]].ansible_host }}",
         }
 
@@ -60,6 +64,10 @@ class Ours(Site):
             )
             self._root_password = made["role"]["password"]
         replace(login, user="root", password=self._root_password).sql("CHECKPOINT")
+
+    def upkeep(self, login: Login) -> Counter[str]:
+        journals = (self.shell(server, "journalctl -qo cat") for server in SERVERS)
+        return super().upkeep(login) + Counter(compactions=sum(text.count("compaction merged") for text in journals))
 
     def back_up(self) -> None:
         """The bucket has the history already."""

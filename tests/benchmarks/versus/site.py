@@ -11,6 +11,7 @@ from pathlib import Path
 
 from debian_images.images import default_state
 from neon_services.compute_agent.sizing import Machine
+from tests.benchmarks.versus.clients import Login
 from tests.harness.waiting import wait_until
 from tests.stories.cluster import Cluster, Groups
 from tests.stories.layouts import SERVERS
@@ -95,6 +96,10 @@ class Site(Cluster):
         """Lift the limits, and wait until the hosts have finished what earlier work has left."""
         self.throttle(UNLIMITED)
         _wait_until_quiet()
+
+    def upkeep(self, login: Login) -> Counter[str]:
+        """Count the periodic jobs so far, to show that a run has paid for them."""
+        return Counter(checkpoints=login.sql("SELECT num_timed + num_requested FROM pg_stat_checkpointer")[0][0])
 
     def written(self) -> list[tuple[int, int]]:
         """Return the number of writes and their bytes so far, for each server's disk."""
