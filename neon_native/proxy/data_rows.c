@@ -47,36 +47,52 @@ any_needs_escape(const uint8_t *at)
 	return ((word - each * 0x20) | ((word ^ each * '"') - each) | ((word ^ each * '\\') - each)) & ~word & each * 0x80;
 }
 
+/* At most eight bytes.  They are gathered, because a call of memcpy() for each escape would take most of the time. */
 static void
-put_escape(Output *out, uint8_t byte)
+put_escaped_word(Output *out, const uint8_t *text, size_t length)
 {
 	static const char letters[] = {['\b'] = 'b', ['\t'] = 't', ['\n'] = 'n', ['\f'] = 'f', ['\r'] = 'r', ['"'] = '"', ['\\'] = '\\'};
+	uint8_t		gathered[8 * 6],
+			   *to = gathered;
 
-	assert(needs_escape(byte));
-	if (letters[byte])
-		put(out, (char[]) {'\\', letters[byte]}, 2);
-	else
-		put(out, (char[]) {'\\', 'u', '0', '0', "01"[byte >> 4], "0123456789abcdef"[byte & 15]}, 6);
+	assert(length <= 8);
+	for (size_t at = 0; at < length; at++)
+	{
+		uint8_t		byte = text[at];
+
+		if (!needs_escape(byte))
+			*to++ = byte;
+		else if (letters[byte])
+			to = (uint8_t *) memcpy(to, (char[]) {'\\', letters[byte]}, 2) + 2;
+		else
+			to = (uint8_t *) memcpy(to, (char[]) {'\\', 'u', '0', '0', "01"[byte >> 4], "0123456789abcdef"[byte & 15]}, 6) + 6;
+	}
+	put(out, gathered, (size_t) (to - gathered));
+}
+
+static void
+put_escaped(Output *out, const uint8_t *text, size_t length)
+{
+	for (size_t at = 0; at < length;)
+	{
+		size_t		plain = at,
+					word;
+
+		while (length - at >= 8 && !any_needs_escape(text + at))
+			at += 8;
+		if (at > plain)
+			put(out, text + plain, at - plain);
+		word = length - at < 8 ? length - at : 8;
+		put_escaped_word(out, text + at, word);
+		at += word;
+	}
 }
 
 static void
 put_string(Output *out, const uint8_t *text, size_t length)
 {
-	size_t		copied = 0;
-
 	PUT(out, "\"");
-	for (size_t at = 0; at < length;)
-	{
-		if (length - at >= 8 && !any_needs_escape(text + at))
-			at += 8;
-		else if (needs_escape(text[at++]))
-		{
-			put(out, text + copied, at - 1 - copied);
-			put_escape(out, text[at - 1]);
-			copied = at;
-		}
-	}
-	put(out, text + copied, length - copied);
+	put_escaped(out, text, length);
 	PUT(out, "\"");
 }
 
@@ -120,7 +136,7 @@ put_float(Output *out, const uint8_t *text, size_t length)
 }
 
 static bool
-put_value(Output *out, char kind, const uint8_t *text, size_t length)
+put_scalar(Output *out, char kind, const uint8_t *text, size_t length)
 {
 	assert(kind >= AS_STRING && kind <= AS_JSON);
 	if (kind == AS_STRING)
@@ -136,6 +152,96 @@ put_value(Output *out, char kind, const uint8_t *text, size_t length)
 	else
 		return false;
 	return true;
+}
+
+/* An array's item, from behind its opening quotation mark.  Returns the position behind the closing one, or NULL. */
+static const uint8_t *
+put_quoted_item(Output *out, char kind, const uint8_t *at, const uint8_t *end)
+{
+	const uint8_t *piece = at;
+
+	if (kind == AS_STRING)
+		PUT(out, "\"");
+	else if (kind != AS_JSON)
+		return NULL;
+	for (; at < end; at++)
+	{
+		if (*at != '"' && *at != '\\')
+			continue;
+		if (kind == AS_STRING)
+			put_escaped(out, piece, (size_t) (at - piece));
+		else
+			put(out, piece, (size_t) (at - piece));
+		piece = at + 1;
+		if (*at == '"' && kind == AS_STRING)
+			PUT(out, "\"");
+		if (*at == '"')
+			return piece;
+		at += piece < end;		/* the byte after a backslash is no mark */
+	}
+	return NULL;
+}
+
+/* Returns the position behind the item, or NULL. */
+static const uint8_t *
+put_bare_item(Output *out, char kind, const uint8_t *item, const uint8_t *end)
+{
+	const uint8_t *at = item;
+
+	while (at < end && *at != ',' && *at != '}')
+		at++;
+	if (at - item == 4 && memcmp(item, "NULL", 4) == 0)
+		PUT(out, "null");
+	else if (!put_scalar(out, kind, item, (size_t) (at - item)))
+		return NULL;
+	return at;
+}
+
+/* The text is like {1,NULL} or [0:1][1:1]={{"a b"},{c}}.  JSON has no place for the bounds. */
+static bool
+put_array(Output *out, char kind, const uint8_t *text, size_t length)
+{
+	const uint8_t *at = memchr(text, '{', length),
+			   *end = text + length;
+	bool		is_first = true;
+
+	for (size_t depth = 0; at != NULL && at < end;)
+	{
+		if (*at == '}')
+		{
+			assert(depth > 0);
+			PUT(out, "]");
+			if (--depth == 0)
+				return at + 1 == end;
+			at++;
+			is_first = false;
+			continue;
+		}
+		if (!is_first)
+		{
+			if (*at++ != ',' || at == end || *at == '}')
+				return false;
+			PUT(out, ",");
+		}
+		is_first = *at == '{';
+		if (is_first)
+		{
+			PUT(out, "[");
+			depth++;
+			at++;
+		}
+		else
+			at = *at == '"' ? put_quoted_item(out, kind, at + 1, end) : put_bare_item(out, kind, at, end);
+	}
+	return false;
+}
+
+static bool
+put_value(Output *out, char kind, const uint8_t *text, size_t length)
+{
+	if (kind == AS_NOTHING)
+		return true;
+	return kind & IN_ARRAY ? put_array(out, (char) (kind & ~IN_ARRAY), text, length) : put_scalar(out, kind, text, length);
 }
 
 /* False unless the body of the message has exactly the shape's columns. */
@@ -161,7 +267,7 @@ put_columns(Output *out, const uint8_t *at, const uint8_t *end, const char *shap
 		put(out, shape, before);
 		shape += before + 1;
 		if (length == NULL_LENGTH)
-			PUT(out, "null");
+			put(out, "null", kind == AS_NOTHING ? 0 : 4);
 		else if (length <= (size_t) (end - at) && put_value(out, kind, at, length))
 			at += length;
 		else

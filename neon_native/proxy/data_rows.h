@@ -16,6 +16,8 @@ enum
 	AS_BOOLEAN,
 	AS_FLOAT,					/* a number, or a string if it is not finite */
 	AS_JSON,					/* copied without a check, so its numbers keep their digits */
+	AS_NOTHING,					/* left out */
+	IN_ARRAY = 8,				/* added to the kind of an array's items */
 };
 
 /* The number of bytes that whole DataRow messages fill at the beginning of "data". */

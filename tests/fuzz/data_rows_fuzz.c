@@ -15,6 +15,8 @@
 static uint8_t
 random_byte(char kind)
 {
+	if (kind & IN_ARRAY && random() % 20)
+		return (uint8_t) "{},,\"\\11"[random() % 8];
 	if (kind == AS_FLOAT && random() % 50)
 		return (uint8_t) "0123456789.e+-"[random() % 14];
 	return (uint8_t) (kind == AS_INTEGER ? '1' + random() % 9 : random());
@@ -32,8 +34,11 @@ put_row(uint8_t *row, const char *shape, int columns)
 
 		network_put_u32(at, length ? (uint32_t) length : UINT32_MAX);
 		at += 4;
-		while (length-- > 0)
-			*at++ = random_byte(shape[3 * column]);
+		for (int i = 0; i < length; i++)
+			at[i] = random_byte(shape[3 * column]);
+		if (shape[3 * column] & IN_ARRAY && length >= 2)
+			at[0] = '{', at[length - 1] = '}';
+		at += length;
 	}
 	network_put_u32(row + 1, (uint32_t) (at - row - 1));
 	return at;
@@ -63,7 +68,13 @@ try_result(void)
 	bool		is_intact = random() % 2;
 
 	for (int column = 0; column < columns; column++)
-		memcpy(shape + 3 * column, (char[]) {(char) (AS_STRING + random() % AS_JSON), ','}, 2);
+	{
+		char		kind = (char) (AS_STRING + random() % AS_NOTHING);
+
+		if (!is_intact && kind != AS_NOTHING && random() % 2)
+			kind |= IN_ARRAY;
+		memcpy(shape + 3 * column, (char[]) {kind, ','}, 2);
+	}
 	for (long rows = 1 + random() % 5; rows > 0; rows--)
 		end = put_row(end, shape, columns);
 	for (long changes = is_intact ? 0 : random() % 4; changes > 0; changes--)
@@ -81,7 +92,7 @@ try_result(void)
 	{
 		out = realloc(out, (size_t) needed);
 		assert(data_rows_to_json(rows, length, shape, true, out, (size_t) needed) == needed);
-		if (!memchr(shape, AS_JSON, sizeof(shape)))
+		if (!memchr(shape, AS_JSON, sizeof(shape)) && !memchr(shape, AS_JSON | IN_ARRAY, sizeof(shape)))
 			check_strings(out, (size_t) needed);
 	}
 	free(rows);

@@ -62,7 +62,9 @@ MIRRORS = {
         **{f"_{status}": f"READ_{status}" for status in ("LEFT", "DONE", "MISSING")},
     },
     "pageserver.read.thread_stream": {"_Statistics": "PagestreamStatistics", "INPUT_BYTES": "PAGESTREAM_INPUT_BYTES"},
-    "proxy.https.data_rows": {name: name for name in ("AS_STRING", "AS_INTEGER", "AS_BOOLEAN", "AS_FLOAT", "AS_JSON")},
+    "proxy.https.data_rows": {
+        name: name for name in ("AS_STRING", "AS_INTEGER", "AS_BOOLEAN", "AS_FLOAT", "AS_JSON", "AS_NOTHING", "IN_ARRAY")
+    },
     "proxy.tcp.backends": {"_SECRET_TAG": "SECRET_TAG"},
     "proxy.tcp.channel": {f"_{step}": f"HANDSHAKE_{step}" for step in ("DONE", "WRITES", "FAILED")},
     "proxy.tcp.kept_session": {"_NO_OBSTACLE": "NO_OBSTACLE", "_CLOSED": "KEPT_CLOSED", "_TORN": "KEPT_TORN"},

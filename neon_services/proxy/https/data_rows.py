@@ -8,7 +8,7 @@ from ctypes import c_bool, c_char, c_char_p, c_int64, c_size_t, c_void_p
 
 from neon_services.ground.libraries import bind_native
 
-AS_STRING, AS_INTEGER, AS_BOOLEAN, AS_FLOAT, AS_JSON = 1, 2, 3, 4, 5
+AS_STRING, AS_INTEGER, AS_BOOLEAN, AS_FLOAT, AS_JSON, AS_NOTHING, IN_ARRAY = 1, 2, 3, 4, 5, 6, 8
 #: Only a batch of a single row is larger.
 BATCH_BYTES = 64 * 1024
 _library = bind_native(
@@ -24,10 +24,13 @@ def first_batch(messages: memoryview) -> memoryview:
     return messages[: _library().data_rows_span(_address(messages), min(len(messages), BATCH_BYTES))]
 
 
-def shape_of(kinds: list[int], keys: list[str]) -> bytes:
-    """Describe the columns for ``to_json``. A key is the JSON that precedes a value."""
-    columns = enumerate(zip(kinds, keys, strict=True))
-    return "".join(f"{kind:c}{',' if number else ''}{key}\0" for number, (kind, key) in columns).encode()
+def shape_of(kinds: list[int], keys: dict[int, str]) -> bytes:
+    """Describe the columns for ``to_json``. A key is the JSON that precedes a column's value; one without a key is left out."""
+    first = min(keys, default=0)
+    return "".join(
+        f"{kind:c}{',' if number > first else ''}{keys[number]}\0" if number in keys else f"{AS_NOTHING:c}\0"
+        for number, kind in enumerate(kinds)
+    ).encode()
 
 
 def to_json(batch: bytearray, shape: bytes, *, as_objects: bool, most: int) -> bytearray | None:

@@ -6,12 +6,9 @@ Rows are converted a batch at a time: as Python objects, all of them would take 
 import json
 from collections.abc import Iterator
 
-import msgspec
-
 from neon_services.proxy.https import data_rows
-from neon_services.proxy.https.large_bodies import SMALL_BYTES
 from neon_services.proxy.https.sql_session import MAX_ANSWER_BYTES, AnswerTooLarge, Column, Result
-from neon_services.proxy.https.sql_values import plain_kind, to_json
+from neon_services.proxy.https.sql_values import kind_of
 
 #: Escapes and the names of columns make JSON larger than the rows.
 MAX_JSON_BYTES = 4 * MAX_ANSWER_BYTES
@@ -20,32 +17,20 @@ Part = bytes | bytearray
 _dump = json.JSONEncoder(ensure_ascii=False).encode
 
 
-def _plain_rows(result: Result, kinds: list[int], *, arrays: bool) -> Iterator[Part]:
-    shape = data_rows.shape_of(kinds, ["" if arrays else f"{_dump(column.name)}:" for column in result.columns])
+def _rows(result: Result, *, raw: bool, arrays: bool) -> Iterator[Part]:
+    """Yield the JSON of each batch. In an object, a column hides earlier ones of its name."""
+    kinds = [data_rows.AS_STRING if raw else kind_of(column.type_oid) for column in result.columns]
+    if arrays:
+        keys = dict.fromkeys(range(len(kinds)), "")
+    else:
+        last_of_name = {column.name: number for number, column in enumerate(result.columns)}
+        keys = {number: f"{_dump(name)}:" for name, number in last_of_name.items()}
+    shape = data_rows.shape_of(kinds, keys)
     for batch in result.batches:
         rows = data_rows.to_json(batch, shape, as_objects=not arrays, most=MAX_JSON_BYTES)
         if rows is None:
             raise AnswerTooLarge(_TOO_LARGE)
         yield rows
-
-
-def _rows(result: Result, *, raw: bool, arrays: bool) -> Iterator[Part]:
-    """Yield the JSON of each batch. Python finishes it if a column is an array, or hides another of its name."""
-    names, oids = [column.name for column in result.columns], [column.type_oid for column in result.columns]
-    kinds = [data_rows.AS_STRING if raw else plain_kind(oid) for oid in oids]
-    if all(kinds) and (arrays or len(set(names)) == len(names)):
-        yield from _plain_rows(result, kinds, arrays=arrays)
-        return
-    if not all(kinds) and any(len(batch) > SMALL_BYTES for batch in result.batches):
-        raise ValueError(f"a row with arrays has more than {SMALL_BYTES} bytes")
-    kinds = [0 if kind == data_rows.AS_JSON else kind for kind in kinds]  # decoding JSON would round its numbers
-    parsed = [(number, oid) for number, oid in enumerate(oids) if not kinds[number]]
-    for text in _plain_rows(result, [kind or data_rows.AS_STRING for kind in kinds], arrays=True):
-        rows = msgspec.json.decode(b"[" + text + b"]")
-        for number, oid in parsed:
-            for row in rows:
-                row[number] = to_json(row[number], oid)
-        yield msgspec.json.encode(rows if arrays else [dict(zip(names, row, strict=True)) for row in rows])[1:-1]
 
 
 def _field(column: Column) -> dict[str, str | int]:

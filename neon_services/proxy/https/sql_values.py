@@ -1,13 +1,11 @@
 """Values between JSON and Postgres's text, as clients of Neon's ``/sql`` expect them. Pure functions."""
 
 import json
-import math
-import re
 from typing import Any
 
 import msgspec
 
-from neon_services.proxy.https.data_rows import AS_BOOLEAN, AS_FLOAT, AS_INTEGER, AS_JSON, AS_STRING
+from neon_services.proxy.https.data_rows import AS_BOOLEAN, AS_FLOAT, AS_INTEGER, AS_JSON, AS_STRING, IN_ARRAY
 
 _BOOL, _TEXT, _JSON = 16, 25, (114, 3802)
 _INTEGERS, _FLOATS = (21, 23), (700, 701)  # an int8 does not fit into JavaScript's numbers
@@ -20,9 +18,7 @@ _TEXT_ARRAYS = (
 _ELEMENT = {199: 114, 1000: 16, 1005: 21, 1007: 23, 1021: 700, 1022: 701, 3807: 3802}
 _ELEMENT |= dict.fromkeys(map(int, _TEXT_ARRAYS.split()), _TEXT)
 _KINDS = {_BOOL: AS_BOOLEAN} | dict.fromkeys(_INTEGERS, AS_INTEGER) | dict.fromkeys(_FLOATS, AS_FLOAT)
-_KINDS |= dict.fromkeys(_JSON, AS_JSON) | dict.fromkeys(_ELEMENT, 0)
-#: One search finds the nearest mark. A search for each could read the rest of the array for every item.
-_QUOTE_OR_BRACE, _QUOTE_OR_ESCAPE = re.compile('["{}]'), re.compile(r'["\\]')
+_KINDS |= dict.fromkeys(_JSON, AS_JSON)
 
 
 def parse_body(content: str | bytearray) -> Any:
@@ -53,66 +49,6 @@ def _array_item(value: Any) -> str:
     return _dump(value)
 
 
-def plain_kind(type_oid: int) -> int:
-    """Return how ``data_rows`` writes values of this type, or 0 for an array, which needs ``to_json``."""
-    return _KINDS.get(type_oid, AS_STRING)
-
-
-def to_json(text: str | None, type_oid: int) -> Any:
-    """Convert Postgres's text to a JSON value. What JSON cannot represent without loss stays text. Raises ValueError."""
-    if text is None:
-        return None
-    if type_oid == _BOOL:
-        return text == "t"
-    if type_oid in _INTEGERS:
-        return int(text)
-    if type_oid in _FLOATS:
-        number = float(text)
-        return number if math.isfinite(number) else text
-    if type_oid in _JSON:
-        return msgspec.Raw(text)  # parsing would round its numbers
-    element = _ELEMENT.get(type_oid)
-    return text if element is None else _parse_array(text, element)
-
-
-def _parse_array(text: str, element: int) -> list[Any]:
-    """Parse an array's text, such as ``{1,NULL}`` or ``[0:1]={{"a b"},{c}}``, ignoring the bounds. Raises ValueError."""
-    at = text.index("{")
-    stack: list[list[Any]] = []
-    while True:
-        char = text[at : at + 1]
-        if char == "{":
-            stack.append([])
-            at += 1
-        elif char == "}":
-            finished = stack.pop()
-            at += 1
-            if not stack:
-                return finished
-            stack[-1].append(finished)
-        elif char == ",":
-            at += 1
-        elif char == '"':
-            item, at = _quoted(text, at + 1)
-            stack[-1].append(to_json(item, element))
-        else:
-            end = _find(_QUOTE_OR_BRACE, text, at)
-            stack[-1] += [None if item == "NULL" else to_json(item, element) for item in text[at:end].split(",") if item]
-            at = end
-
-
-def _quoted(text: str, at: int) -> tuple[str, int]:
-    """Return the item that begins after a quotation mark, and the position after its end."""
-    parts: list[str] = []
-    while True:
-        mark = _find(_QUOTE_OR_ESCAPE, text, at)
-        if text[mark] == '"':
-            return "".join([*parts, text[at:mark]]), mark + 1
-        parts.append(text[at:mark] + text[mark + 1 : mark + 2])
-        at = mark + 2
-
-
-def _find(marks: re.Pattern[str], text: str, at: int) -> int:
-    if found := marks.search(text, at):
-        return found.start()
-    raise ValueError(f"the array {text[:80]!r} is not terminated")
+def kind_of(type_oid: int) -> int:
+    """Return how ``data_rows`` writes values of this type."""
+    return kind_of(_ELEMENT[type_oid]) | IN_ARRAY if type_oid in _ELEMENT else _KINDS.get(type_oid, AS_STRING)

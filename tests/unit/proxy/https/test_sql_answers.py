@@ -2,10 +2,11 @@
 
 import asyncio
 import json
+import math
 import struct
+from functools import partial
 from unittest.mock import MagicMock
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -14,7 +15,6 @@ from neon_services.protocols.pgwire import message
 from neon_services.proxy.https import sql_answers, sql_session
 from neon_services.proxy.https.sql_answers import encode_answer
 from neon_services.proxy.https.sql_session import AnswerTooLarge, Column, Result, SqlSession
-from neon_services.proxy.https.sql_values import to_json
 
 BOOL, INT8, INT4, TEXT, JSON, FLOAT8, INT4_ARRAY = 16, 20, 23, 25, 114, 701, 1007
 NUMBERS = st.integers().map(lambda number: b"%d" % number)
@@ -26,6 +26,15 @@ VALUES = {
     JSON: st.sampled_from([b'{"a":[1,"\\n"]}', b"null"]),
     FLOAT8: st.sampled_from([b"1", b"-0", b"NaN", b"-Infinity"]) | st.floats(-1e300, 1e300).map(lambda number: b"%a" % number),
     INT4_ARRAY: st.just(b"{1,NULL}"),
+}
+TYPED = {
+    BOOL: lambda text: text == "t",
+    INT8: str,
+    INT4: int,
+    TEXT: str,
+    JSON: json.loads,
+    FLOAT8: lambda text: float(text) if math.isfinite(float(text)) else text,
+    INT4_ARRAY: lambda text: [1, None],
 }
 
 
@@ -48,11 +57,12 @@ def test_rows_keep_their_values(raw, arrays, data, columns):
     expected = []
     for row in rows:
         texts = [None if value is None else value.decode() for value in row]
-        values = [text if raw else to_json(text, oid) for text, (_, oid) in zip(texts, columns, strict=True)]
+        values = [text if raw or text is None else TYPED[oid](text) for text, (_, oid) in zip(texts, columns, strict=True)]
         expected.append(values if arrays else dict(zip((name for name, _ in columns), values, strict=True)))
     got = answer(columns, *batches, raw=raw, arrays=arrays)
     whole = {"fields": json.loads(got)["fields"], "rows": expected, "command": "SELECT", "rowCount": 7, "rowAsArray": arrays}
-    assert json.loads(got, object_pairs_hook=list) == json.loads(msgspec.json.encode(whole), object_pairs_hook=list)
+    by_key = partial(sorted, key=lambda pair: pair[0])  # unlike a dict, it shows a key that stands twice
+    assert json.loads(got, object_pairs_hook=by_key) == json.loads(json.dumps(whole), object_pairs_hook=by_key)
 
 
 @pytest.mark.parametrize("beside", [TEXT, INT4_ARRAY])
