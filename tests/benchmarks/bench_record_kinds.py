@@ -59,7 +59,7 @@ ENDS = [
     Kind("commit with a subtransaction", loop(SAVEPOINT.format(UPDATE) + "; commit")),
     Kind("assignment of subtransactions", loop(SAVEPOINT.format("insert into log values (i)"))),
 ]
-MESSAGE = Kind("logical message", loop("perform pg_logical_emit_message(false, 'a', 'b')"))
+MESSAGE = Kind("logical message", ("select count(pg_logical_emit_message(false, 'a', 'b')) from generate_series(1, 20000)",))
 TEMPORARY = Kind("temporary table", loop("create temp table t (n int) on commit drop; commit", 100))
 KINDS = [
     *ENDS,
@@ -73,7 +73,7 @@ KINDS = [
     Kind("exclusive lock", loop("lock a; commit")),
     Kind("4 exclusive locks", loop("lock a, b, c, d; commit")),
     MESSAGE,
-    Kind("sequence", loop("perform setval('ids', i)")),
+    Kind("sequence", ("select count(setval('ids', g)) from generate_series(1, 20000) g",)),
     TEMPORARY,
     Kind("create and drop a table", loop("create table t (n int); insert into t values (1); drop table t; commit", 100)),
     Kind("truncate to a new file", loop("insert into log values (1); truncate log; commit", 100)),
