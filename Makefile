@@ -175,7 +175,7 @@ stories: lab-check packages venv ext ## Long stories of operators on hosts of th
 bench: debian-venv ext ## Measure what docs/benchmarks.md reports (40 minutes; needs a quiet machine)
 	$(DEBIAN_VENV)/bin/python -m tests.benchmarks
 
-versus: lab-check packages venv ext ## Compare us with a Patroni cluster (8 hours, or one with the VERSUS of docs/performance.md; needs Go and a quiet machine)
+versus: lab-check packages venv ext ## Compare us with a Patroni cluster (8 hours, or 76 minutes with the VERSUS of docs/performance.md; needs Go and a quiet machine)
 	python -m tests.benchmarks.versus $(VERSUS)
 
 ceilings: debian-venv ext ## Project what each service could do with many cores of this machine's speed (2 minutes; needs a quiet machine)

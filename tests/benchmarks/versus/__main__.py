@@ -1,6 +1,6 @@
 """``make versus``: we and a Patroni cluster, one after the other, each on three lab hosts with the same disks, S3 and clients.
 
-It needs root, Go, a quiet machine, and free disk space of eight times the data. Both sides have Debian 13's Postgres, TLS from
+It needs root, Go, a quiet machine, and 55 GB of free disk space. Both sides have Debian 13's Postgres, TLS from
 the clients, a proxy on another host than the primary's, and their history in S3. Traffic between the hosts is not encrypted,
 because a lab's kernel may lack WireGuard. We have the production endpoint of ``init.yml``, without its second copy of the
 backups and without Prometheus. ``patroni.py`` has the peer's tuning.

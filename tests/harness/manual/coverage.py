@@ -49,7 +49,7 @@ NOT_RUN = {
     "sudo make ceilings": "it runs a benchmark",
     "make scale": "it runs benchmarks",
     "make versus": "it runs a benchmark",
-    'make versus VERSUS="--gigabytes 5 --tpcc-gigabytes 1 --seconds 180 --failovers 1"': "as make versus",
+    'make versus VERSUS="--seconds 150 --failovers 1"': "as make versus",
     "make soak": "the shard `simulation` runs six days of its four weeks",
 }
 #: A benchmark proves nothing by running, and needs a quiet machine. test_docs.py only imports it.
