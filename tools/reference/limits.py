@@ -136,7 +136,6 @@ def _sql() -> Rows:
     yield f"Requests with a body or result over {small}, per proxy", turns, waits, _FIXED
     yield "Time to receive such a result", _time(sql_http.SEND_TIMEOUT_S), "The proxy disconnects.", _FIXED
     yield "Request body outside of JSON strings", small, "400", _FIXED
-    yield "A row with arrays, without `Neon-Raw-Text-Output`", small, "400", _FIXED
     yield "`/sql` streamed result, one row", small, "The stream ends with an error.", _FIXED
     yield "Time to send the request body", _time(sql_http.BODY_TIMEOUT_S), "400", _FIXED
     yield "Parameters per statement", f"{SQL_PARAMETERS:,}", "400", _FIXED

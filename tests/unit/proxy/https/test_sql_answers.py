@@ -3,7 +3,6 @@
 import asyncio
 import json
 import math
-import struct
 from functools import partial
 from unittest.mock import MagicMock
 
@@ -13,8 +12,8 @@ from hypothesis import strategies as st
 
 from neon_services.protocols.pgwire import message
 from neon_services.proxy.https import sql_answers, sql_session
-from neon_services.proxy.https.sql_answers import encode_answer
-from neon_services.proxy.https.sql_session import AnswerTooLarge, Column, Result, SqlSession
+from neon_services.proxy.https.sql_session import AnswerTooLarge, SqlSession
+from tests.unit.proxy.https.support import answer, data_row
 
 BOOL, INT8, INT4, TEXT, JSON, FLOAT8, INT4_ARRAY = 16, 20, 23, 25, 114, 701, 1007
 NUMBERS = st.integers().map(lambda number: b"%d" % number)
@@ -36,16 +35,6 @@ TYPED = {
     FLOAT8: lambda text: float(text) if math.isfinite(float(text)) else text,
     INT4_ARRAY: lambda text: [1, None],
 }
-
-
-def data_row(*values):
-    cells = (struct.pack("!i", -1) if value is None else struct.pack("!i", len(value)) + value for value in values)
-    return message(b"D", struct.pack("!h", len(values)) + b"".join(cells))
-
-
-def answer(columns, *batches, raw=False, arrays=True):
-    result = Result([Column(name, 0, 0, oid, -1, -1) for name, oid in columns], list(map(bytearray, batches)), "SELECT 7")
-    return b"".join(encode_answer([result], [arrays], raw=raw, is_batch=False))
 
 
 @given(st.data(), st.lists(st.tuples(st.text('a"é', max_size=2), st.sampled_from(list(VALUES))), max_size=4))

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from psycopg.postgres import types
 
 from neon_services.proxy.https.sql_values import parse_body, to_text
-from tests.unit.proxy.https.test_sql_answers import answer, data_row
+from tests.unit.proxy.https.support import answer, data_row
 
 TEXT_ARRAY, INT4_ARRAY, INT8_ARRAY, JSONB_ARRAY, BOOL_ARRAY = 1009, 1007, 1016, 3807, 1000
 
