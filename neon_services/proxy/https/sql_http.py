@@ -225,7 +225,7 @@ class SqlOverHttp:
                 return await asyncio.to_thread(work) if large else work()
             except UnicodeDecodeError:
                 raise BadRequest("the answer is not UTF-8: do not change client_encoding, and copy only text") from None
-            except (ValueError, RecursionError) as error:
+            except ValueError as error:
                 raise BadRequest(f"the answer cannot be put into JSON (ask for {_RAW}): {error}") from None
 
         async def run(session: SqlSession) -> list[Part]:

@@ -156,9 +156,7 @@ async def test_large_requests_and_answers(front: Front, sql: Sql) -> None:
     assert "too large" in (await sql({"query": "select 1", "params": [text, text[:4_000_000]]}, status=413))["message"]
     assert "outside of strings" in (await sql({"query": "select $1", "params": [[[]] * 3_000_000]}, status=400))["message"]
     assert (await sql({"query": "select to_json(repeat('x', 11000000)) j"}))["rows"] == [{"j": "x" * 11_000_000}]
-    nested = {"query": "select array[repeat('x', 11000000)]"}
-    assert "Neon-Raw-Text-Output" in (await sql(nested, status=400))["message"]
-    assert (await sql(nested, Neon_Raw_Text_Output="true"))["rowCount"] == 1
+    assert (await sql({"query": "select array[repeat('x', 11000000)] a"}))["rows"] == [{"a": ["x" * 11_000_000]}]
     for query in (
         "select repeat('x', 68000000)",
         "select repeat('x', 1000) from generate_series(1, 70000)",
@@ -174,7 +172,7 @@ async def test_a_refused_result_hides_no_commit(sql: Sql) -> None:
     for query, status in (
         ("select repeat('x', 1000) from generate_series(1, 66500)", 507),
         ("select repeat(chr(1), 1000) from generate_series(1, 50000)", 507),
-        ("select array[repeat('x', 11000000)]", 400),
+        ("select set_config('client_encoding', 'LATIN1', true), chr(233)", 400),
     ):
         assert "was rolled back" in (await sql({"queries": [insert, {"query": query}]}, status=status))["message"]
         assert "may have taken effect" in (await sql({"query": query}, status=status))["message"]
