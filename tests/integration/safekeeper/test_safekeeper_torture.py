@@ -156,7 +156,8 @@ def test_nothing_acknowledged_is_lost(cluster: Cluster) -> None:
             safekeeper_ports=[link.port for link in links], max_connections="30", shared_buffers="32MB", **timeouts
         )
         compute.start()
-        clients = Clients(compute.connect, seed)
+        # Fewer than eight commits at a time are never gathered (postgres_ext/neon/commit/gather.c).
+        clients = Clients(compute.connect, seed, appenders=21)
         clients.prepare()
         clients.start()
         nemesis = Nemesis(cluster, compute, links, rng)
