@@ -91,6 +91,9 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--upgrade-pgbin", type=Path, help="do not serve: upgrade to the major of this postgres program; for the compute agent"
     )
+    parser.add_argument(
+        "--writeback-reports", type=int, help="descriptor of a pipe that reports lost writes; for the compute agent"
+    )
     parser.add_argument("--dev", action="store_true", help="accepted for compatibility")
     for option in ("--remote-ext-base-url", "--installed-extensions-collection-interval", "--pg-init-timeout"):
         parser.add_argument(option, help=argparse.SUPPRESS)
@@ -120,6 +123,7 @@ def _options(arguments: argparse.Namespace, proposer: ProposerProgram) -> Comput
         park=arguments.park,
         adopt=arguments.adopt,
         pooler_port=arguments.pooler_port,
+        writeback_reports=arguments.writeback_reports,
     )
 
 

@@ -16,6 +16,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -25,6 +26,7 @@ from neon_services.compute_agent import log_files, sandbox
 from neon_services.compute_agent.processes import name_process
 from neon_services.compute_host import hangs
 from neon_services.compute_host.forking import become, close_descriptors, retitle, share_objects
+from neon_services.compute_host.writeback import WritebackWatch
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import server_version_text
 from neon_services.ground.process import die_with_parent
@@ -34,6 +36,7 @@ COMPUTE_CTL, WALPROPOSER = "neon_services.compute.main", "neon_services.walpropo
 _IMPORTED_ON_FIRST_USE = ("encodings.ascii", "encodings.idna", "numpy.ma")  # else by every compute, while its client waits
 _MESSAGE_BYTES = 1 << 17
 _KILL_TIMEOUT_S = 1.0
+_REPORTS = 3  #: the descriptor of the pipe for writeback errors, at both of its ends
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,15 +141,16 @@ class Template:
             self._process = None
 
 
-def _keep_log(start: Start, output: int) -> int:
-    """Store the compute's log, in a child process of its own.
+def _accompany(start: Start, output: int, reporting: int) -> int:
+    """Store the compute's log and watch the writeback of its files, in a child process of its own.
 
-    The child ends with the compute's output, so it survives the agent if the compute does.
+    The child ends with the compute's output, so it survives the agent if the compute does. Nothing waits for its end.
     """
     os.setsid()
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a compute that gets it too still logs its shutdown
     os.dup2(output, 0)
-    close_descriptors()
+    os.dup2(reporting, _REPORTS, inheritable=False)
+    close_descriptors(_REPORTS + 1)
     name_process("compute_log")
     journal = None
     if start.cgroup is not None:
@@ -155,23 +159,25 @@ def _keep_log(start: Start, output: int) -> int:
         theirs, journal = os.pipe()
         subprocess.Popen(["systemd-cat", f"--identifier={Path(start.directory).name}"], stdin=theirs)
         os.close(theirs)
+    threading.Thread(target=WritebackWatch(Path(start.directory).parent).report, args=[_REPORTS], daemon=True).start()
     log_files.relay(0, Path(f"{start.directory}.log"), journal)
     return 0
 
 
-def _run(start: Start, parent: int, log: int, main: Callable[[], int]) -> None:
+def _run(start: Start, parent: int, log: int, reports: int, main: Callable[[], int]) -> None:
     """Set up the forked child, and run compute_ctl in it."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.setsid()
     for descriptor, standard in ((os.open(os.devnull, os.O_RDONLY), 0), (log, 1), (log, 2)):
         os.dup2(descriptor, standard)
-    close_descriptors()
+    os.dup2(reports, _REPORTS, inheritable=False)
+    close_descriptors(_REPORTS + 1)
     if start.cgroup is None:
         die_with_parent(parent, "TERM")()
     else:
         sandbox.enter(Path(start.directory), Path(start.cgroup), names_user=start.names_user)
     name_process("compute_ctl")
-    become("compute_ctl", main, start.arguments, start.environment)
+    become("compute_ctl", main, [*start.arguments, f"--writeback-reports={_REPORTS}"], start.environment)
 
 
 def main() -> int:
@@ -191,17 +197,19 @@ def main() -> int:
             server_version_text(start.postgres)  # asked once for all
         try:
             log_files.mark(Path(f"{start.directory}.log"))
-            output, log = os.pipe()
+            (output, log), (reports, reporting) = os.pipe(), os.pipe()
         except OSError as error:  # such as a full disk: computes that end with this process must not end for it
             requests.send(f"cannot open the compute's log: {error}".encode())
             continue
         pid = os.fork()
         if pid == 0:
-            _run(start, own_pid, log, program.main)
+            _run(start, own_pid, log, reports, program.main)
         os.close(log)
+        os.close(reports)
         if os.fork() == 0:  # second, so that the start does not wait for it
-            become("compute_log", partial(_keep_log, start, output), [], dict(os.environ))
+            become("compute_log", partial(_accompany, start, output, reporting), [], dict(os.environ))
         os.close(output)
+        os.close(reporting)
         requests.send(str(pid).encode())
     return 0
 

@@ -43,9 +43,9 @@ def share_objects() -> None:
     give_back_free_memory()
 
 
-def close_descriptors() -> None:
-    """Close all descriptors of a forked child but the three standard ones."""
-    os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+def close_descriptors(first: int = 3) -> None:
+    """Close all descriptors of a forked child from ``first`` on. By default the three standard ones stay."""
+    os.closerange(first, os.sysconf("SC_OPEN_MAX"))
 
 
 def retitle(words: Sequence[str]) -> None:

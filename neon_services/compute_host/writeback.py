@@ -5,6 +5,7 @@ postgres_ext/neon/cache/writeback.c; docs/operate/corruption.md says what remain
 """
 
 import asyncio
+import contextlib
 import ctypes
 import errno
 import os
@@ -28,10 +29,29 @@ def check_file(descriptor: int, path: str) -> None:
             raise OSError(code, f"writeback of {path} failed: {os.strerror(code)}")
 
 
-class WritebackWatch:
-    """Reports writeback errors of a whole file system, from when it is made (Linux 5.8 and later)."""
+def _seconds_to_next_sync() -> float:
+    """By the clock, so that all computes of a host cause one flush together, and not one each."""
+    return PERIOD_S - time.time() % PERIOD_S
 
-    def __init__(self, directory: Path) -> None:
+
+async def _read_to_end(pipe: int) -> str:
+    reader = asyncio.StreamReader()
+    transport, _ = await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(os.dup(pipe), "rb")
+    )
+    with contextlib.closing(transport):
+        return (await reader.read()).decode()
+
+
+class WritebackWatch:
+    """Reports writeback errors of a whole file system, from when it is made (Linux 5.8 and later).
+
+    A process cannot end during ``syncfs``, which takes minutes on a busy disk. So a compute whose stop a failover waits for
+    lets another process ``report`` to it, and syncs by itself only if that one ends. ``reports`` is the pipe from there.
+    """
+
+    def __init__(self, directory: Path, reports: int | None = None) -> None:
+        self._reports = reports
         # Kept open: a new descriptor would miss an error that another compute of this host has been told first.
         self._descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
 
@@ -40,11 +60,20 @@ class WritebackWatch:
 
     async def failure(self) -> str:
         """Wait for a writeback error, and return its description."""
-        while True:
-            # By the clock, so that all computes of a host cause one flush together, and not one each.
-            await asyncio.sleep(PERIOD_S - time.time() % PERIOD_S)
-            if problem := await self.sync():
-                return problem
+        problem = None if self._reports is None else await _read_to_end(self._reports)
+        while not problem:
+            await asyncio.sleep(_seconds_to_next_sync())
+            problem = await self.sync()
+        return problem
+
+    def report(self, pipe: int) -> None:
+        """Block until a writeback error, write its description to the pipe, and close that."""
+        with open(pipe, "w") as reports:
+            code = 0
+            while not code:
+                time.sleep(_seconds_to_next_sync())
+                code = self._sync()
+            reports.write(os.strerror(code))
 
     async def sync(self) -> str | None:
         """Write all dirty files, and return the description of any error since the last call."""

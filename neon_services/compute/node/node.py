@@ -90,6 +90,7 @@ class ComputeOptions:
     park: bool = False
     adopt: bool = False
     pooler_port: int | None = None
+    writeback_reports: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,7 +283,7 @@ class ComputeNode:
     async def run(self) -> int:
         """Run the compute until it ends, and return the exit code."""
         loop = asyncio.get_running_loop()
-        writeback = WritebackWatch(self.options.pgdata.parent)  # before the first file is written
+        writeback = WritebackWatch(self.options.pgdata.parent, self.options.writeback_reports)  # before the first write
         starting = loop.create_task(self._start(writeback))
         try:
             await _first_of(starting, self._stop, self._proposer.ended)

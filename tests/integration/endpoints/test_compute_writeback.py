@@ -148,6 +148,31 @@ def test_a_bulk_write_leaves_little_to_the_next_sync(fixed):
         assert sum(map(unwritten_megabytes, (compute.pgdata / "pg_wal").glob("0*"))) <= 32  # the current segment and the next
 
 
+_ENDLESS_SYNC = r"""
+#include <stdio.h>
+#include <unistd.h>
+int syncfs(int fd) { FILE *f = fopen(MARK, "w"); fprintf(f, "%d\n", getpid()); fclose(f); for (;;) pause(); }
+"""
+
+
+def test_a_stop_does_not_wait_for_the_periodic_sync(cluster):
+    """A process cannot end during ``syncfs``, which takes minutes on a busy disk. A failover begins with the standby's stop."""
+    agent = Agent(cluster)
+    make_directory(directory := cluster.base / "endless-sync")
+    library, mark = directory / "sync.so", directory / "pid"
+    subprocess.run(["cc", "-shared", f'-DMARK="{mark}"', "-o", library, "-xc", "-"], input=_ENDLESS_SYNC, text=True, check=True)
+    agent.process.environment["LD_PRELOAD"] = str(library)
+    agent.start()
+    try:
+        agent.wake("ep-slow-disk")
+        syncing = int(wait_until(lambda: mark.exists() and mark.read_text(), "a sync", PERIOD_S + 60))
+        assert syncing != agent.pids("ep-slow-disk")[0]
+        assert agent.suspend("ep-slow-disk")["error"] is None
+        wait_until(lambda: not is_running(syncing), "the process that syncs to end")
+    finally:
+        agent.process.kill()
+
+
 def test_an_endpoint_stops_for_a_file_that_is_no_relation(cluster):
     agent = Agent(cluster)
     with failing_disk(agent.process.directory) as disk:

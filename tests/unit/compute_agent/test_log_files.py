@@ -68,7 +68,7 @@ def test_under_systemd_output_goes_to_both_the_file_and_the_journal(path, broken
     journal.chmod(0o755)
     if broken == "file":
         path.unlink()
-    script = "from neon_services.compute_agent import template as t; t._keep_log(t.Start('ep', '', [], {}, 'group'), 0)"
+    script = "from neon_services.compute_agent import template as t; t._accompany(t.Start('ep', '', [], {}, 'group'), 0, 2)"
     done = subprocess.run(
         [sys.executable, "-c", script], input=output, cwd=path.parent, env={"PATH": "."}, capture_output=True, check=True
     )
