@@ -112,7 +112,7 @@ def kill_cgroup(name: str, seconds: float = 10) -> None:
         time.sleep(0.01)
 
 
-def remove_cgroup(name: str, seconds: float = 5) -> None:
+def remove_cgroup(name: str, seconds: float = 60) -> None:
     """Remove the cgroup from every hierarchy, and the lab's top group with the last of them."""
     deadline = time.monotonic() + seconds
     for group in list(_cgroups(name)):
@@ -122,7 +122,7 @@ def remove_cgroup(name: str, seconds: float = 5) -> None:
                 break
             except FileNotFoundError:
                 break
-            except OSError as error:  # the last process may still be leaving
+            except OSError as error:  # the last process may still be leaving, or waiting for a slow disk
                 if time.monotonic() > deadline:
                     raise UserError(f"cannot remove {group}: {error}") from error
                 time.sleep(0.02)
