@@ -124,6 +124,7 @@ def update_kernel(cluster: Cluster, operator: Operator) -> None:
     old = on(cluster, _SERVER, "uname -r")
     on(cluster, _SERVER, f"DEBIAN_FRONTEND=noninteractive apt-get -qy --no-install-recommends install {_NEW_KERNEL}")
     on(cluster, _SERVER, "rm /run/reboot-required")  # only unattended-upgrades makes it, and some servers lack that package
+    on(cluster, _SERVER, "systemctl stop control_plane")  # another server's must drain this one
     if (rebooted := reboot_where_required()) != [_SERVER]:
         raise Failed(f"after the update of {_SERVER}, these servers have rebooted: {rebooted}")
     if (new := on(cluster, _SERVER, "uname -r")) == old:

@@ -33,11 +33,10 @@ argument_specs:
         default: []
   drain:
     short_description: Move a machine's tenants to other pageservers, if any, before it reboots
-    options: *options
+    options: {}
   wake:
     short_description: Start endpoints, and fail when one does not start
     options:
-      <<: *options
       nodes_woken:
         description: Internal. IDs of the endpoints to start.
         type: list

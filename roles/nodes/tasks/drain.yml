@@ -1,10 +1,13 @@
+- name: Find a control plane that answers
+  ansible.builtin.import_tasks: find_control_plane.yml
+
 - name: Move this machine's tenants to other pageservers
   neon_drain:
-    control_plane: "{{ nodes_control_plane }}"
+    control_plane: "{{ __nodes_asked.url }}"
     pageserver: "{{ item.id }}"
     tokens: "{{ cluster_operator_tokens }}"
   become: true # to let others see that it was begun
-  delegate_to: "{{ ([inventory_hostname] | intersect(__nodes_control_planes) + __nodes_control_planes + [inventory_hostname]) | first }}"
+  delegate_to: "{{ __nodes_asked.name }}"
   when: __nodes_control_planes | length > 0
   loop: "{{ cluster_topology.pageservers | selectattr('name', 'in', cluster_machine.instances) }}"
   loop_control:
