@@ -12,6 +12,7 @@ from neon_services.source.databases import read_databases
 from neon_services.source.logins import read_logins
 from neon_services.source.sessions import connect
 from neon_services.source.settings import read_settings
+from tests.support.cluster import installed_major
 from tests.support.follow_support import PASSWORD, Refusal, Sources
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -117,7 +118,9 @@ def test_a_host_that_is_not_loopback_must_offer_tls(whole, follow, sources):
 
 
 def test_only_a_closed_database_counts_as_unknown(source):
-    source.sql("create database closed allow_connections false", "alter database shop set standard_conforming_strings = off")
+    source.sql("create database closed allow_connections false")
+    if installed_major() < 19:
+        source.sql("alter database shop set standard_conforming_strings = off")
     try:
         login = {"host": str(source.sockets), "port": source.port, "user": "postgres", "dbname": "shop"}
         assert asyncio.run(read_databases(login, with_empty=False))[0] == ["closed.*"]

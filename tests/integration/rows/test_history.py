@@ -10,6 +10,7 @@ import pytest
 from tests.harness import seeds
 from tests.harness.manual import documented
 from tests.oracles.differential import row_history
+from tests.support.cluster import installed_major
 from tests.support.row_history import ask, commit, position
 from tests.support.stock_server import StockServer
 
@@ -88,7 +89,8 @@ def test_any_name_and_type_comes_back_exactly(new_project):
         project,
         f"delete from {name} where n = '1'; update {name} set q = 1.5, p = null; insert into {name} (n, d) values (3, 3)",
     )
-    odd = "set datestyle = german; set intervalstyle = sql_standard; set timezone = 9; set standard_conforming_strings = off"
+    odd = "set datestyle = german; set intervalstyle = sql_standard; set timezone = 9"
+    odd += "; set standard_conforming_strings = off" if installed_major() < 19 else ""
     project.sql(odd, undo(project, mistake)["sql"])
     assert project.sql(rows) == before
 

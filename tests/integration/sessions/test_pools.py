@@ -10,6 +10,7 @@ import pytest
 from neon_services.protocols.pgwire import query
 from tests.harness.waiting import wait_until
 from tests.integration.sessions import checks
+from tests.support.cluster import installed_major
 from tests.support.kept_sessions import Keeping
 from tests.support.wire import FLUSH, SYNC, describe, parse, run
 
@@ -22,9 +23,9 @@ IN_A_WORKER = (
 )
 REVOKE_SETTING = "revoke set on parameter track_io_timing from public"
 DROP_WORDS = "drop text search configuration if exists words"
-SEEDED = (
-    "create function pg_temp.f() returns void language plpgsql set seed = 0.5 as 'begin end'; select pg_temp.f(); discard temp"
-)
+#: From Postgres 16 on, a function's SET clause cannot name the seed.
+SEEDING = "set seed = 0.5 as 'begin end'" if installed_major() < 16 else "as 'begin set seed = 0.5; end'"
+SEEDED = f"create function pg_temp.f() returns void language plpgsql {SEEDING}; select pg_temp.f(); discard temp"
 
 
 def closes_by_itself(session, text):

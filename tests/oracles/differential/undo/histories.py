@@ -22,6 +22,7 @@ from psycopg.conninfo import make_conninfo
 from tests.harness import seeds
 from tests.oracles.differential.undo.schemas import ROWS, Generator
 from tests.support.api_support import ApiProject
+from tests.support.cluster import installed_major
 from tests.support.control_plane_support import running_whole
 from tests.support.row_history import MODES, ask, position
 from tests.support.stock_server import StockServer
@@ -33,7 +34,7 @@ ODD_SETTINGS = {
     "xmloption": "document",
     "extra_float_digits": "-5",
     "search_path": "nowhere",
-    "standard_conforming_strings": "off",
+    "standard_conforming_strings": "off" if installed_major() < 19 else "on",
     "client_encoding": "LATIN1",
     "default_transaction_isolation": "serializable",
     "default_transaction_read_only": "on",
