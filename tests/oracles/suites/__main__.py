@@ -105,8 +105,10 @@ def compare(suite: str, tests: Path, results: Path, stock: Server, compute: Serv
         return outcomes
 
     with ThreadPoolExecutor() as threads:
-        found = differences(*threads.map(run, ("stock", "compute"), (stock, compute)))
-    expected = allowed(suite, stock.major) | allowed(f"{suite}-{forced}", stock.major)
+        theirs, ours = threads.map(run, ("stock", "compute"), (stock, compute))
+    found = differences(theirs, ours)
+    # The suite of another major or minor release may lack a test.
+    expected = (allowed(suite, stock.major) | allowed(f"{suite}-{forced}", stock.major)) & ours.keys()
     diffs = results / f"{suite}-compute/regression.diffs"
     return [
         *(f"{suite}/{name} fails on the compute only: {diffs}" for name in found if name not in expected),
