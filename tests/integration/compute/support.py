@@ -29,7 +29,8 @@ def built_with(cluster, changes):
     shutil.copytree(LIBRARIES / f"pg{cluster.major}", directory / f"pg{cluster.major}", ignore=shutil.ignore_patterns("neon.*"))
     (directory / "native").symlink_to(LIBRARIES / "native")
     sources = shutil.copytree(REPOSITORY / "postgres_ext/neon", directory / "postgres_ext/neon")
-    (directory / "neon_native").symlink_to(REPOSITORY / "neon_native")
+    for name in ("neon_native", "postgres_ext/majors.h"):
+        (directory / name).symlink_to(REPOSITORY / name)
     for name, old, new in changes:
         text = (sources / name).read_text()
         assert text.count(old) == 1, old
