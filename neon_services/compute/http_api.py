@@ -5,6 +5,7 @@ this machine may change anything. When there is a Unix socket for them, only tho
 machine, and the web pages that they look at, reach the port, too.
 """
 
+import asyncio
 import ipaddress
 import json
 import logging
@@ -140,7 +141,7 @@ class ExternalApi:
     async def _promote(self, request: web.Request) -> web.Response:
         if not isinstance(self._node, StandbyNode):
             raise WrongStatus("only a standby can be promoted")
-        await self._node.promote(parse_config(await _read_json(request)).spec)
+        await self._until_stop(self._node.promote(parse_config(await _read_json(request)).spec))
         return _json(self._describe())
 
     async def _start_pooler(self, _: web.Request) -> web.Response:
@@ -160,8 +161,16 @@ class ExternalApi:
 
     async def _checkpoint(self, _: web.Request) -> web.Response:
         self._serving("checkpoint")
-        await self._node.prepare_handover()
+        await self._until_stop(self._node.prepare_handover())
         return _json(None)
+
+    async def _until_stop(self, work: Awaitable[None]) -> None:
+        """Give up work that waits for a Postgres which has stopped: the process ends only after its requests."""
+        task = asyncio.ensure_future(work)
+        await asyncio.wait([task, self._node.finished], return_when=asyncio.FIRST_COMPLETED)
+        if task.cancel():
+            raise WrongStatus("the compute has stopped meanwhile")
+        task.result()
 
     async def _seal(self, request: web.Request) -> web.Response:
         """Seal an idle compute before its suspension, which may follow only if the answer is true."""
