@@ -53,7 +53,7 @@ options:
   compute_units:
     description:
       - The endpoint's resource limit. A unit is one processor and 4 GiB of memory.
-      - With V(auto), an endpoint that still has the default size gets a limit and a guarantee that fit O(compute_hosts).
+      - With V(auto), an endpoint whose size nobody has set gets a limit and a guarantee that fit O(compute_hosts).
         If it runs, it restarts.
     type: raw
   compute_hosts:
@@ -137,8 +137,7 @@ def _size(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[float
     low, high = params["min_compute_units"], params["compute_units"]
     if high != AUTO:
         return low, None if high is None else float(high)
-    has_own_size = current is not None and (current["has_minimum"] or current["autoscaling_limit_max_cu"] != 1)
-    if has_own_size or not params["compute_hosts"]:
+    if (current is not None and current.get("has_own_size", True)) or not params["compute_hosts"]:
         return low, None
     fitting_low, high = fitting_size(params["compute_hosts"])
     return (fitting_low, high) if low is None else (low, max(low, high))

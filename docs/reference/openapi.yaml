@@ -3404,6 +3404,7 @@ components:
           enum: [active, idle]
         disabled: {type: boolean}
         has_minimum: {description: Whether a client has set a minimum. Neon has no such field., type: boolean}
+        has_own_size: {description: Whether a client has set a minimum or a maximum. Neon has no such field., type: boolean}
         host: {description: The host name that clients connect to., type: string}
         host_unreachable: {description: 'Its agent does not answer, so it may run although it shows as idle.', type: boolean}
         id: {type: string}
@@ -3434,8 +3435,8 @@ components:
           enum: [read_only, read_write]
         updated_at: {format: date-time, type: string}
       required: [autoscaling_limit_max_cu, autoscaling_limit_min_cu, branch_id, created_at, creation_source, current_state, disabled,
-        has_minimum, host, id, keep_sessions, passwordless_access, pooler_enabled, pooler_mode, project_id, provisioner, proxy_host,
-        region_id, settings, standby, suspend_timeout_seconds, type, updated_at]
+        has_minimum, has_own_size, host, id, keep_sessions, passwordless_access, pooler_enabled, pooler_mode, project_id, provisioner,
+        proxy_host, region_id, settings, standby, suspend_timeout_seconds, type, updated_at]
     Operation:
       type: object
       properties:

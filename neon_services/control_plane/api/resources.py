@@ -162,6 +162,7 @@ class Endpoint(TypedDict):
     autoscaling_limit_max_cu: MaximumUnits
     autoscaling_limit_min_cu: MinimumUnits
     has_minimum: Annotated[bool, about("Whether a client has set a minimum. Neon has no such field.")]
+    has_own_size: Annotated[bool, about("Whether a client has set a minimum or a maximum. Neon has no such field.")]
     suspend_timeout_seconds: IdleTime
     settings: Annotated[dict[str, Any], shaped_like(PgSettings)]
     created_at: Time

@@ -225,6 +225,7 @@ def endpoint(
         "provisioner": PROVISIONER,
         "autoscaling_limit_min_cu": found.compute_units_min,
         "has_minimum": found.reserves,
+        "has_own_size": found.has_own_size,
         "autoscaling_limit_max_cu": found.compute_units,
         "settings": {"pg_settings": found.pg_settings, **preload},
         "pooler_enabled": found.pooler_enabled,

@@ -63,6 +63,7 @@ def apply_settings(endpoint: Endpoint, wish: EndpointSettings) -> None:
         if units is not None and not UNITS_MIN <= units <= UNITS_MAX:
             raise Refused(422, f"compute units must be from {UNITS_MIN} to {UNITS_MAX}, not {units:g}; a minimum may also be 0")
     if high is not None or low is not None:
+        endpoint.is_sized = True
         endpoint.compute_units = high if high is not None else max(low or 0, endpoint.compute_units)
         if low is None:
             endpoint.compute_units_min = min(endpoint.compute_units, endpoint.compute_units_min)

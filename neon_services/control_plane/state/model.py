@@ -293,6 +293,7 @@ class Endpoint(_Part):
     compute_units_min: float = 1
     #: A client has set the minimum, and hosts reserve it. Earlier releases only stored it, and their hosts may have no room.
     reserves: bool = False
+    is_sized: bool = False  # a client has set a size, which may equal the default
     pg_settings: dict[str, str] = {}
     must_stop: bool = False  # it may still run on the timeline that its branch pointed to before
     preload: Preload | None = None  # None: the project's
@@ -319,6 +320,11 @@ class Endpoint(_Part):
     def reserved_units(self) -> float:
         """Return the compute units that the endpoint is guaranteed while it runs."""
         return self.compute_units_min if self.reserves else 0
+
+    @property
+    def has_own_size(self) -> bool:
+        """Return whether a client has set a size. The records of earlier releases show that only by the size itself."""
+        return self.is_sized or self.reserves or self.compute_units != 1
 
 
 class DeletedBranch(_Part):

@@ -171,8 +171,7 @@ def host(cores, gigabytes, guaranteed_units=0):
 )
 def test_an_automatic_size_fits_every_host_and_replaces_no_chosen_size(endpoint, hosts, size):
     wish = arguments(endpoint, project="p", branch="main", compute_units="auto", compute_hosts=hosts)
-    default = {"has_minimum": False, "autoscaling_limit_min_cu": 0.25, "autoscaling_limit_max_cu": 1}
+    default = {"has_minimum": False, "has_own_size": False, "autoscaling_limit_min_cu": 0.25, "autoscaling_limit_max_cu": 1}
     sized = dict(zip(("autoscaling_limit_min_cu", "autoscaling_limit_max_cu"), size, strict=True))
     assert endpoint.plan(default, wish) == ("PATCH", sized)
-    for chosen in (sized | {"has_minimum": True}, {"autoscaling_limit_max_cu": 0.5}, {"has_minimum": True}):
-        assert endpoint.plan(default | chosen, wish) is None
+    assert endpoint.plan(default | {"has_own_size": True}, wish) is None

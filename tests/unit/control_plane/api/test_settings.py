@@ -57,3 +57,16 @@ def test_zero_removes_the_minimum() -> None:
     for low, high in ((0.1, 1), (-1, 1), (0, 0)):
         with pytest.raises(Refused, match="compute units must be"):
             apply_settings(endpoint, EndpointSettings(low, high))
+
+
+def test_a_size_that_equals_the_default_is_still_the_clients_own():
+    endpoint = Endpoint(branch="", compute_host="", created_at=0, updated_at=0)
+    apply_settings(endpoint, EndpointSettings(suspend_timeout_seconds=-1))
+    assert not endpoint.has_own_size
+    apply_settings(endpoint, EndpointSettings(0, 1))
+    assert endpoint.has_own_size
+
+
+@pytest.mark.parametrize("stored", [{"compute_units": 2}, {"reserves": True}])
+def test_a_size_from_an_earlier_release_is_the_clients_own(stored):
+    assert Endpoint(branch="", compute_host="", created_at=0, updated_at=0, **stored).has_own_size
