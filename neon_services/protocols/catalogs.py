@@ -17,7 +17,7 @@ SPEC_MAX_BYTES, VERIFIERS_MAX = 64 << 20, 200_000
 Arrival = Literal["import", "copy", "move"]
 
 
-class StoredRole(msgspec.Struct, frozen=True):
+class StoredRole(msgspec.Struct, frozen=True, gc=False):
     """A row of pg_authid."""
 
     name: str

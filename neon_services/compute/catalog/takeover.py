@@ -36,7 +36,13 @@ VALUES (pg_nextoid('pg_authid', 'oid', 'pg_authid_oid_index'), %s, true, true, t
 """
 # By oid, because ALTER ROLE cannot spell every name.
 _SET_VERIFIERS = """
-UPDATE pg_authid SET rolpassword = nullif(verifier, '') FROM unnest(%s::oid[], %s::text[]) new(role, verifier) WHERE oid = role
+UPDATE pg_authid SET rolpassword = nullif(verifier, '') FROM unnest(%s::oid[], %s::text[]) new(role, verifier)
+WHERE oid = role AND coalesce(rolpassword, '') <> verifier
+"""
+# Postgres always hashes a constant array. The plan of a join would depend on statistics, which pg_authid may lack.
+_SET_OTHER_VERIFIERS = """
+UPDATE pg_authid SET rolpassword = nullif(%(verifier)s, '')
+WHERE rolpassword NOT IN ('', %(verifier)s) AND oid <> ALL(%(named)s::oid[])
 """
 
 
@@ -108,9 +114,13 @@ async def _take_over(server: Server, session: Session, change: Change) -> None:
                 await forget_unfinished_copies(inside)
                 await end_following(inside)
     if (verifiers := change.verifiers) is not None:
-        roles = await (await session.execute("SELECT oid, rolname, coalesce(rolpassword, '') FROM pg_authid")).fetchall()
-        changed = {oid: new for oid, name, old in roles if old != (new := verifiers.get(name, old and change.verifier))}
-        await session.execute(_SET_VERIFIERS, (list(changed), list(changed.values())))
+        # Postgres cannot compare a name in another encoding, so such a name makes this code look through all of them.
+        plain = [name for name in verifiers if name.isascii()]
+        query = "SELECT oid, rolname FROM pg_authid WHERE rolname = ANY(%s::name[]) OR %s"
+        roles = await (await session.execute(query, (plain, len(plain) < len(verifiers)))).fetchall()
+        named = {oid: verifiers[name] for oid, name in roles if name in verifiers}
+        await session.execute(_SET_OTHER_VERIFIERS, {"verifier": change.verifier, "named": list(named)})
+        await session.execute(_SET_VERIFIERS, (list(named), list(named.values())))
 
 
 async def store_system_settings(server: Server) -> None:

@@ -5,6 +5,7 @@ Clients act on an error's status: 401 the key is refused, 404 and 409 what they 
 project in the cloud (docs/reference/api.md); unknown fields are ignored, as Neon does, unless they look like a typo.
 """
 
+import functools
 import logging
 import time
 from collections.abc import Awaitable, Callable
@@ -180,6 +181,7 @@ def page_query(default: int, maximum: int) -> dict[str, Any]:
     }
 
 
+@functools.lru_cache(256)  # thousands of roles may have the time of their branch
 def format_time(seconds: float) -> str:
     """Format a time as RFC 3339, in UTC."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

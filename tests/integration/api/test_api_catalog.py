@@ -170,8 +170,11 @@ def test_names_in_other_encodings(new_project):
     project.sql("select lo_create(0)", role="jürgen", database="legacy")
     project.sql("""create role "rené" login password 'secret'""", database="legacy")
     project.api("DELETE", f"{project.of()}/roles/j%C3%BCrgen")
+    hash_of_rene = "select rolpassword from pg_authid order by oid desc limit 1"
+    ((before,),) = project.sql(hash_of_rene, role="root")
     project.restore(source_timestamp=now(), preserve_under_name="kept")
-    assert project.sql("select 1") == [(1,)]
+    assert project.sql(hash_of_rene, role="root") == [(before,)]
+    assert project.sql(hash_of_rene, role="root", branch=project.make_branch("child")) not in ([(before,)], [(None,)])
     status, message = project.refused("DELETE", f"{project.of()}/roles/ren%EF%BF%BD")
     assert (status, "not UTF-8" in message, project.roles()) == (422, True, [OWNER, "ren\ufffd", "root"])
 
