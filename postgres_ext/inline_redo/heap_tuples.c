@@ -95,6 +95,7 @@ apply_heap_multi_insert(Change *change)
 {
 	xl_heap_multi_insert record;
 	Cursor		data = change->data;
+	uint32		frozen = 0;
 
 	if (!take(&change->main, &record, SizeOfHeapMultiInsert))
 		return false;
@@ -112,6 +113,7 @@ apply_heap_multi_insert(Change *change)
 		body = add_tuple(change, number, &logged, InvalidTransactionId, length);
 		if (body == NULL || !take(&data, body, length))
 			return false;
+		frozen += (logged.t_infomask & HEAP_XMIN_FROZEN) == HEAP_XMIN_FROZEN;
 	}
 	clear_all_visible_if(change, record.flags & XLH_INSERT_ALL_VISIBLE_CLEARED);
 	if (record.flags & XLH_INSERT_ALL_FROZEN_SET)
@@ -120,7 +122,8 @@ apply_heap_multi_insert(Change *change)
 		if (NEON_PRUNING_SETS_MAP)
 			change->page->pd_prune_xid = InvalidTransactionId;
 	}
-	else if (NEON_PRUNING_SETS_MAP && !set_prunable(change))
+	/* Frozen tuples need no pruning.  No server mixes them with others in one record. */
+	else if (NEON_PRUNING_SETS_MAP && (frozen > 0 ? frozen != record.ntuples : !set_prunable(change)))
 		return false;
 	return data.left == 0;
 }

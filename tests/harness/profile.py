@@ -28,7 +28,7 @@ ENDPOINT = {"standby": True, "keep_sessions": True, "suspend_after_s": -1}
 SIZE = {"compute_units": "auto"}
 API_ENDPOINT = {name.replace("suspend_after_s", "suspend_timeout_seconds"): value for name, value in ENDPOINT.items()}
 #: Postgres's defaults compile only costly statements, which few tests have. These settings compile every statement.
-EVERYTHING_COMPILED = {"jit_above_cost": "0"}
+EVERYTHING_COMPILED = {"jit": "on", "jit_above_cost": "0"}  # Postgres 19 turns it off by default
 EVERYTHING_INLINED = EVERYTHING_COMPILED | {"jit_inline_above_cost": "0"}
 #: The servers that ``majors.py`` compiles, or takes from conda-forge, have no LLVM. All others must be able to compile.
 MAY_LACK_JIT = bool(os.environ.get("NEON_PG_DISTRIB_DIR"))

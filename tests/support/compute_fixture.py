@@ -166,6 +166,9 @@ def running_stock(pgdata: Path) -> Iterator[Database]:
 SOURCE_SQL = """
 create table big as select g as id, repeat(md5(g::text), 4) as filler from generate_series(1, 20000) g;
 create index on big (id);
+create table vacuumed as table big;
+create index on vacuumed (id);
+vacuum vacuumed;
 create table small (id int primary key, value text);
 insert into small select g, 'row ' || g from generate_series(1, 1000) g;
 create unlogged table unlogged_one (id int primary key);

@@ -75,7 +75,8 @@ INSERT INTO hot SELECT g, 7, 'conflict' FROM generate_series(1, :n / 5) g ON CON
 COPY hot TO :'copyfile';
 CREATE TABLE loaded (LIKE hot);
 COPY loaded FROM :'copyfile';
-BEGIN; CREATE TABLE frozen (LIKE hot); COPY frozen FROM :'copyfile' (FREEZE); COMMIT;
+BEGIN; CREATE TABLE frozen (LIKE hot); COPY frozen FROM :'copyfile' (FREEZE);
+COPY frozen FROM :'copyfile' (FREEZE); COMMIT;  -- frozen rows on a page that is not new
 UPDATE frozen SET v = v + 1 WHERE id % 50 = 0;
 DELETE FROM frozen WHERE id % 49 = 0;
 SELECT count(*) FROM (SELECT * FROM frozen WHERE id % 48 = 0 FOR SHARE) x;

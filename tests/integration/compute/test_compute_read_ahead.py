@@ -93,7 +93,8 @@ def test_a_full_disk_does_not_multiply_reads(compute: Database, monkeypatch: pyt
     monkeypatch.setattr(compute_fixture, "run", partial(run, LD_PRELOAD=str(library)))
     plan = [f"-c enable_{kind}=off" for kind in ("hashjoin", "mergejoin", "bitmapscan", "seqscan")]
     compute.start("-c neon.fill_delay=-1", "-c neon.readahead_buffer_size=16", "-c shared_buffers=1MB", *plan)
-    rows = "(select g * 7919 % 20000 + 1 as id from generate_series({}, {}) g) as k join big using (id)"
+    # Postgres 19 marks the pages of other tables as all-visible when it reads them, and the compute keeps changed pages.
+    rows = "(select g * 7919 % 20000 + 1 as id from generate_series({}, {}) g) as k join vacuumed using (id)"
     read = f"select sum(length(filler)) from {rows}"
     with compute.connect() as session:
         session.execute(read.format(1, 40))  # type: ignore[arg-type]
