@@ -33,6 +33,7 @@ ssh_genkeytypes: [ed25519]
 apt: {preserve_sources_list: true}
 system_info: {network: {renderers: [netplan]}}
 """
+_SEED = "var/lib/cloud/seed/nocloud"
 _QEMU = "qemu-system-x86_64"
 #: Emulated code is about 20 times slower.
 _TIMEOUT_S = 900
@@ -78,10 +79,9 @@ class VirtualHost(Host):
             "routes": [{"to": "0.0.0.0/0", "via": address.gateway}, {"to": "::/0", "via": f"{IPV6_PREFIX}1"}],
         }
         self.write("etc/cloud/cloud.cfg.d/90_dpkg.cfg", _CLOUD_INIT)  # in place of the package's list of sources
-        seed = "var/lib/cloud/seed/nocloud"
-        self.write(f"{seed}/meta-data", json.dumps({"instance-id": self.name, "local-hostname": self.name}))
-        self.write(f"{seed}/network-config", json.dumps({"version": 2, "ethernets": {"lab": link}}))
-        self.write(f"{seed}/user-data", user_data)
+        self.write(f"{_SEED}/meta-data", json.dumps({"instance-id": self.name, "local-hostname": self.name}))
+        self.write(f"{_SEED}/network-config", json.dumps({"version": 2, "ethernets": {"lab": link}}))
+        self.write(f"{_SEED}/user-data", user_data)
 
     def power_on(self, timeout_s: float = _TIMEOUT_S) -> None:
         """Boot; returns when the host answers by ssh, which may be before its services do."""
@@ -95,7 +95,8 @@ class VirtualHost(Host):
         self._network.plug_in_tap(self.address)
         qemu = [
             _QEMU, "-nodefaults", "-display", "none", "-serial", "stdio", "-accel", "tcg",
-            "-smp", "1",  # two emulated CPUs spin for each other whenever the machine is busy
+            # Two emulated CPUs spin for each other whenever the machine is busy, but a provider's server runs every service.
+            "-smp", "2" if (self.home / "disk" / _SEED).exists() else "1",
             "-cpu", "Nehalem",  # x86-64-v2, which NumPy needs; wider vectors are slow to emulate
             "-m", self.spec["memory"] or "4G", "-device", "virtio-rng", "-kernel", "grub.img",
             "-drive", "file=disk.ext4,format=raw,if=virtio", "-drive", "file=data.img,format=raw,if=virtio",

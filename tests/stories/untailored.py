@@ -12,8 +12,10 @@ import tempfile
 
 from lab.naming import IPV6_PREFIX
 from tests.harness.manual import documented
+from tests.harness.waiting import wait_until
 from tests.stories import three_servers
 from tests.stories.cluster import Cluster, Failed, say
+from tests.stories.failover import problems
 from tests.stories.layouts import MORE_PACKAGES, SERVERS
 from tests.stories.three_servers import Operator
 
@@ -29,6 +31,8 @@ printf 'admin ALL=(ALL) NOPASSWD:ALL\\nDefaults umask=0077, env_keep+=http_proxy
 echo 'UMASK 077' >> /etc/login.defs
 echo http_proxy=http://127.0.0.1:9 >> /etc/environment
 """
+#: The emulator empties its caches at each switch of processes. Without this, the safekeeper falls behind its probes.
+_LONG_TIME_SLICES = "cd /sys/kernel/debug/sched; echo 40000000 > base_slice_ns; echo NO_WAKEUP_PREEMPTION > features"
 _LATE_VOLUME = """[Unit]
 Description=A network volume that takes a minute to attach
 Wants=network-online.target
@@ -63,6 +67,8 @@ def run() -> None:
         with cluster.serving():
             update_kernel(cluster, operator)
         check_boot(cluster)
+        on(cluster, _SERVER, _LONG_TIME_SLICES)
+        wait_until(lambda: not problems(cluster, _CONTAINERS[0]), "a healthy status", 600, interval=5)
         operator.run(documented("ansible-playbook neon_services.cluster.verify -i inventory"))
         connect_by_ipv6(cluster, operator)
 
