@@ -96,7 +96,7 @@ class VirtualHost(Host):
         qemu = [
             _QEMU, "-nodefaults", "-display", "none", "-serial", "stdio", "-accel", "tcg",
             # Two emulated CPUs spin for each other whenever the machine is busy, but a provider's server runs every service.
-            "-smp", "2" if (self.home / "disk" / _SEED).exists() else "1",
+            "-smp", "2" if (self.disk / _SEED).exists() else "1",
             "-cpu", "Nehalem",  # x86-64-v2, which NumPy needs; wider vectors are slow to emulate
             "-m", self.spec["memory"] or "4G", "-device", "virtio-rng", "-kernel", "grub.img",
             "-drive", "file=disk.ext4,format=raw,if=virtio", "-drive", "file=data.img,format=raw,if=virtio",
