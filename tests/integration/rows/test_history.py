@@ -353,6 +353,18 @@ def test_mistaken_requests_name_the_fix(shop):
     assert mistake["id"] not in [one["id"] for one in ask(shop, "transactions")["transactions"]]
 
 
+def test_a_list_that_could_not_name_every_file_says_so(shop):
+    before = position(shop)
+    shop.sql("create table users as select 1 as id", "update users set id = 2")
+    after = position(shop)
+    shop.sql("vacuum full users", "alter table users rename to people", *["vacuum full orders"] * 12)
+    incomplete = "may be missing: choose a shorter period"
+    assert incomplete in ask(shop, "transactions", since=before, tables=["users"])
+    assert incomplete in ask(shop, "transactions", since=before, tables=["orders"])["notes"][0]
+    report = ask(shop, "transactions", since=before, until=after, tables=["users"])
+    assert (len(report["transactions"]), report["notes"]) == (2, [])
+
+
 def test_the_commands_of_the_manual(whole, shop, tmp_path):
     admin = f"{sys.executable} -m neon_services.admin.main --control-plane {whole.control.url}"
     admin += f" --signing-key {whole.base}/tokens/signing.pem"

@@ -42,7 +42,9 @@ class Listing:
             await self._name_files(writes)
             best = np.concatenate([best, writes])
             best = best[np.isin(best["lsn"], self._ranked(best))]
-        for name in self._order.tables:
+        if self._order.tables and self.notes and not len(best):  # an empty list would say that nobody has written
+            raise Objection(self.notes[0])
+        for name in self._order.tables if not self.notes else ():
             if not any(table and table.is_among([name]) for table in self._files.values()):
                 raise Objection(f"there was no table {name} in that period: check the name and the database")
         return [self._describe(best[best["lsn"] == lsn]) for lsn in self._ranked(best)]
@@ -50,7 +52,8 @@ class Listing:
     async def _name_files(self, writes: np.ndarray) -> None:
         while len(unknown := writes[~np.isin(writes["file"], list(self._files))]):
             if self._lookups == _LOOKUPS_MAX:
-                self.notes = ["some dropped tables have only the numbers of their files: choose a shorter period"]
+                effect = "earlier transactions may be missing" if self._order.tables else "some have only their files' numbers"
+                self.notes = [f"many tables were dropped or rewritten in this period, so {effect}: choose a shorter period"]
                 return
             self._lookups += 1
             own = unknown[unknown["lsn"] == unknown["lsn"][-1]]  # the latest are the likeliest to be wanted
