@@ -33,6 +33,7 @@ class PostgresMajor:
     origins_setting: str = "max_replication_slots"  #: the setting that limits replication origins
     locks_per_transaction: int = 64  #: the default of max_locks_per_transaction
     initdb_enables_checksums: bool = False  #: unless told not to; pages made by WAL redo have none
+    refused_settings: str = "^$"  #: a regular expression for each ``name=value`` that only older majors accept
 
 
 MAJORS = {15: PostgresMajor()}
@@ -69,6 +70,7 @@ MAJORS[19] = replace(
     multixact_offset_size=8,
     decodes_on_demand=True,
     locks_per_transaction=128,
+    refused_settings="^escape_string_warning=|^standard_conforming_strings=(of|f|n|0)",
 )
 #: The newest major that has passed its tests on a final release. New clusters are offered this one.
 NEWEST_RELEASED = 18

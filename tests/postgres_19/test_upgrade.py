@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from tests.support.control_plane_support import running_whole
-from tests.support.upgrade_support import Upgradable
+from tests.support.upgrade_support import Upgradable, UpgradeFailed
 
 pytestmark = pytest.mark.long
 
@@ -58,3 +58,15 @@ def test_an_upgraded_branch_has_the_rows_and_multixacts_of_its_parent(whole, maj
         project.work("suspend", branch)
     assert as_root(_ANSWERS, branch=upgraded) == as_root(_ANSWERS)
     assert query("select sum(v) from t", upgraded) == [(6000,)]
+
+
+def test_settings_that_19_has_dropped_are_named(whole):
+    project = Upgradable(whole, 17)
+    project.query("alter database neondb set standard_conforming_strings = false")
+    project.query("alter role current_user set escape_string_warning = on")
+    with pytest.raises(UpgradeFailed) as failure:
+        project.upgrade(19)
+    assert "standard_conforming_strings=false of database neondb" in str(failure.value)
+    assert "escape_string_warning=on of role neondb_owner" in str(failure.value)
+    project.query("alter database neondb set standard_conforming_strings = on; alter role current_user reset all")
+    assert project.major(project.upgrade(19)) == 19

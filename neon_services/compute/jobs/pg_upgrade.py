@@ -38,6 +38,12 @@ _NAMES_SHOWN = 20
 _REPORT_CHARACTERS = 3000
 #: Stored composite values carry this version, so the option must not be dropped to get past the error.
 _NEWER_COLUMN_OPTION = 'unrecognized parameter "pg_attver"'
+#: pg_upgrade's own complaint about these names neither the role nor the database.
+_SETTINGS_LIKE = """
+SELECT concat(setting, ' of role ' || rolname, ' of database ' || datname) FROM pg_db_role_setting
+LEFT JOIN pg_authid r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting
+WHERE setting ~* %s
+"""
 _SUBSCRIPTIONS = "SELECT subname FROM pg_subscription WHERE subenabled OR subslotname IS NOT NULL"
 #: The origins with a position that an application or an extension has made. Those of subscriptions begin with pg_.
 _OWN_ORIGINS = "SELECT external_id FROM pg_replication_origin_status WHERE external_id !~ '^pg_[0-9]' ORDER BY local_id"
@@ -82,6 +88,8 @@ class PgUpgrade:
             triggers = await disarm_triggers(self._server(old), session)
             collation_versions = await read_versions(self._server(old), session)
             counts = await _count(self._server(old), session, origins)
+            if refused := await column(session, _SETTINGS_LIKE, postgres_major(new.major).refused_settings):
+                raise Objection(f"Postgres {new.major} does not accept {', '.join(refused[:_NAMES_SHOWN])}: reset that first")
             if in_place:
                 _refuse_archiving(system_settings)
                 _refuse_replication(slots, await column(session, _SUBSCRIPTIONS), await column(session, _OWN_ORIGINS))
