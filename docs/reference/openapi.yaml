@@ -3787,6 +3787,12 @@ components:
           default: null
         init_source: {description: 'Or schema-only, for a root branch with the parent''s schema and no rows.', type: string, default: parent-data}
         archived: {description: Must be false., type: boolean, default: false}
+        pg_version:
+          description: Must be the parent's major. Neon has no such field.
+          anyOf:
+          - {type: integer}
+          - {type: 'null'}
+          default: null
     EndpointInput:
       type: object
       properties:

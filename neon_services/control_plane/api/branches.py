@@ -69,6 +69,7 @@ class BranchWish(msgspec.Struct):
         "parent-data"
     )
     archived: Annotated[bool, about("Must be false.")] = False
+    pg_version: Annotated[int | None, about("Must be the parent's major. Neon has no such field.")] = None
 
 
 class NewBranchBody(msgspec.Struct):
@@ -314,6 +315,9 @@ class BranchHandlers:
             raise Refused(422, f"init_source must be parent-data or schema-only, not {wish.init_source!r}")
         if wish.archived:
             raise Refused(422, "archiving branches is not supported, since an unused branch costs nothing: omit archived")
+        major = self._services.log.state.project(project_id).timeline_major(point.timeline)
+        if wish.pg_version not in (None, major):
+            raise Refused(422, f"pg_version: the parent has Postgres {major}: for a newer major, POST .../branches/ID/upgrade")
         annotations = check_annotations(body.annotation_value)
         is_root = wish.init_source == "schema-only" or masking is not None
         is_closed = bool(wish.protected or wish.owners_only) and not is_root

@@ -220,6 +220,7 @@ def test_accepted_fields_have_their_effect_and_others_are_refused(running):
         ("PATCH", project.path, {"project": {"branch": {"name": "other"}}}),
         ("POST", "/projects", {"project": {"store_passwords": False}}),
         ("POST", f"{project.path}/branches", {"branch": {"archived": True}}),
+        ("POST", f"{project.path}/branches", {"branch": {"pg_version": 14}}),
         ("PATCH", endpoint, {"endpoint": {"pooler_mode": "session"}}),
         ("PATCH", endpoint, {"endpoint": {"settings": {"pgbouncer_settings": {"pool_size": "5"}}}}),
     ):
