@@ -22,6 +22,10 @@ _UPDATE = "playbooks/update_postgres.yml"
 #: What the new server takes from Debian, and Debian's own does not.
 _DEPENDENCIES = "liburing2"
 _PGDG_KEY = "/usr/share/postgresql-common/pgdg/apt.postgresql.org.asc"
+_ORDERS = """
+    CREATE TABLE orders (id serial PRIMARY KEY, embedding vector DEFAULT '[1, 2, 3]');
+    INSERT INTO orders SELECT FROM generate_series(1, 100)
+"""
 _STATE = """
     SELECT current_setting('server_version_num')::int / 10000, (SELECT sum(id)::int FROM orders WHERE id <= 100),
            (SELECT vector_dims(embedding) FROM orders WHERE id = 1), 'a' < 'B' COLLATE "en_US.utf8", pg_jit_available()
@@ -66,8 +70,14 @@ def add_a_major() -> None:
         write_inventory(cluster)
         repository = AptRepository(cluster.home)
         deploy(cluster, repository)
+        if knows_column_versions(cluster, _OLD) > knows_column_versions(cluster, NEW):
+            upgrade_to_an_older_minor(cluster)
+        else:
+            with cluster.serving():
+                upgrade(cluster)
+        expect(cluster, NEW)
+        cluster.ask("INSERT INTO orders DEFAULT VALUES RETURNING id")  # a sequence that was reset would violate the key
         with cluster.serving():
-            upgrade(cluster)
             update(cluster, repository)
         keep_majors(cluster)
 
@@ -110,21 +120,35 @@ def deploy(cluster: Cluster, repository: AptRepository) -> None:
     cluster.play_once("site.yml", fails_with="apt cache")
     cluster.variables["postgres_repository_key"] = repository.key
     cluster.play_once("site.yml")
-    cluster.ask("CREATE EXTENSION vector; CREATE TABLE orders (id serial PRIMARY KEY, embedding vector DEFAULT '[1, 2, 3]')")
-    cluster.ask("INSERT INTO orders SELECT FROM generate_series(1, 100)")
-
-
-def upgrade(cluster: Cluster) -> None:
+    cluster.ask(f"CREATE EXTENSION vector; {_ORDERS}")
     cluster.variables["neon_projects"][0] |= {"pg_version": NEW, "upgrade": True}
     if changes(cluster.play_once(*_PROJECTS, "--check")) != 1:
         raise Failed("a dry run does not report exactly the upgrade")
     expect(cluster, _OLD)
+
+
+def knows_column_versions(cluster: Cluster, major: int) -> bool:
+    """Minor releases that store such a version write tables that earlier minor releases of any major cannot read."""
+    return bool(on_host(cluster, "one", f"grep -l pg_attver /usr/lib/postgresql/{major}/bin/postgres || [ $? = 1 ]").strip())
+
+
+def upgrade_to_an_older_minor(cluster: Cluster) -> None:
+    """Debian sid can lag behind Debian 13's security updates. Then no table can be upgraded, by stock Postgres either."""
+    say(f"this build of Postgres {NEW} is older than that of {_OLD}, so only a database without tables is upgraded")
+    with cluster.serving():
+        cluster.play_once(*_PROJECTS, fails_with=f"update Postgres {NEW} first")
+    expect(cluster, _OLD)
+    cluster.ask("DROP TABLE orders, commits")
+    (cluster.home / "commits.log").unlink()
+    upgrade(cluster)
+    cluster.ask(_ORDERS)
+
+
+def upgrade(cluster: Cluster) -> None:
     connection = cluster.connection.read_text()
     cluster.play_once(*_PROJECTS)
-    expect(cluster, NEW)
     if cluster.connection.read_text() != connection:
         raise Failed("the upgrade has changed the connection string")
-    cluster.ask("INSERT INTO orders DEFAULT VALUES RETURNING id")  # a sequence that was reset would violate the key
 
 
 def update(cluster: Cluster, repository: AptRepository) -> None:
