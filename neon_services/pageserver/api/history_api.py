@@ -168,7 +168,8 @@ class HistoryApi:
             await timeline.wait_lsn(lsn, _WAIT_FOR_WAL_S)
         else:
             lsn = await timeline.latest_lsn(_WAIT_FOR_WAL_S, parse_lsn(request.query.get("committed_lsn", "0/0")))
-        return web.Response(body=msgspec.json.encode(await read_shared_catalogs(timeline, lsn)), content_type="application/json")
+        catalog = await read_shared_catalogs(timeline, lsn)
+        return web.Response(body=msgspec.json.encode(catalog), content_type="application/json")
 
     async def source_state(self, request: web.Request) -> web.Response:
         """The last note of a logical follower up to ``lsn``, which is empty if there is none."""
