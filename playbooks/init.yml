@@ -50,7 +50,7 @@
     __init_client_networks: "{{ client_networks | default(__init_asked_clients.answer) | default('') | neon_list }}"
     __init_proposed_major: "{{ none | neon_proposed_major }}"
     __init_major: "{{ postgres_major | default(__init_asked_major.answer) | default(__init_proposed_major, true) | string | lower }}"
-    __init_acme_provider: "{{ acme_provider | default(__init_asked_provider.answer) | default('') }}"
+    __init_acme_provider: "{{ acme_provider | default(__init_asked_provider.answer) | default('') | regex_replace('(?i)^(n|no|none)$', '') }}"
     __init_acme_email: "{{ acme_email | default(__init_asked_email.answer) | default('') }}"
     __init_acme_names: "{{ acme_variables | default(__init_asked_variables.answer) | default('') | neon_list }}"
     __init_acme_environment: "{{ dict(__init_acme_names | zip(query('ansible.builtin.env', *__init_acme_names))) }}"

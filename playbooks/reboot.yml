@@ -14,6 +14,14 @@
   hosts: "{{ 'all' if groups.all or '/etc/ansible/hosts' in ansible_inventory_sources else undef('No host was read from -i: see the warnings') }}"
   gather_facts: false
   tasks:
+    - name: Refuse a mistyped reboot_when_required, which would reboot every host
+      ansible.builtin.assert:
+        that:
+          - reboot_when_required | default(false) | string | lower in ['true', 'yes', 'on', '1', 'false', 'no', 'off', '0']
+          - query('ansible.builtin.varnames', '^reboot_(?!when_required$).*(when|requi|need)') | length == 0
+        fail_msg: The option is reboot_when_required, and its value is true or false. Nothing was rebooted
+        quiet: true
+
     - name: Lock the cluster
       ansible.builtin.import_role:
         name: cluster

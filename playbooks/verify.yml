@@ -26,11 +26,20 @@
   gather_facts: false
   become: true
   tasks:
+    # A silent peer that Ansible reaches, and whose mesh is up, is behind a firewall. The checks below would blame its services.
+    - name: List the addresses of the interfaces that are up
+      ansible.builtin.command:
+        argv: [ip, -oneline, address, show, up]
+      register: __addresses
+      changed_when: false
+
     - name: Ping the other machines
       neon_mesh_ping:
         peers: "{{ __mesh.peers | map(attribute='address') | list }}"
+        running: "{{ __mesh.peers | selectattr('address', 'in', __listed | regex_findall('inet ([0-9.]+)/')) | list }}"
       when: __mesh | length > 0
       vars:
+        __listed: "{{ ansible_play_hosts | map('extract', hostvars) | map(attribute='__addresses.stdout') | join(' ') }}"
         __mesh: "{{ groups | neon_mesh(hostvars, inventory_hostname) }}"
 
 - name: Check that every service is running

@@ -81,6 +81,7 @@ def run() -> None:
         cluster.lab("exec", "two", "--", "ip", "rule", "add", *blocking)
         source, peer = cluster.address("one"), named["two"]
         cluster.play("site.yml", fails_with=f"from {source} to UDP port 51820 of {peer}")
+        cluster.play("playbooks/verify.yml", fails_with=f"from {source} to UDP port 51820 of {peer}")
         if cluster.lab("exec", "one", "--", "find", "/etc/systemd/system", "-name", "safekeeper*"):
             raise Failed("site.yml has installed a service although the mesh is blocked")
         cluster.lab("exec", "two", "--", "ip", "rule", "delete", *blocking)

@@ -43,8 +43,16 @@
     cache_valid_time: "{{ 0 if postgres_repository_url else 3600 }}" # a recent cache may be older than the repository
     lock_timeout: 300
   register: __postgres_apt
-  failed_when: __postgres_apt is failed and __postgres_apt.msg is not match('No package matching')
+  failed_when: __postgres_apt is failed and __postgres_apt.msg is not match('No package matching|Failed to update apt cache')
   when: not (ansible_check_mode and __postgres_repository is changed)
+
+- name: Report a repository that apt cannot read
+  ansible.builtin.fail:
+    msg: >-
+      The apt cache cannot be updated, and "apt-get update" on this host says why.
+      {{ 'The host must reach ' ~ postgres_repository_url ~ ', and have the key of that repository. A new cluster can take Postgres from Debian instead:
+      remove postgres_repository_url and postgres_versions from the inventory (docs/operate/postgres-versions.md)' if postgres_repository_url else '' }}
+  when: __postgres_apt.msg | default('') is match('Failed to update apt cache')
 
 - name: Report a package that apt does not offer
   ansible.builtin.fail:

@@ -257,6 +257,20 @@ def test_init_offers_acme_and_keeps_the_credentials_in_the_vault(shell, tmp_path
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("option", ["reboot_when_required=ture", "reboot_if_required=true"])
+def test_a_mistyped_option_reboots_nothing(shell, option):
+    command = f"ansible-playbook neon_services.cluster.reboot -i db-1.invalid, -e {option}"
+    assert "Nothing was rebooted" in shell(command, status=2)
+
+
+@pytest.mark.long
+def test_init_takes_none_for_no_dns_provider(shell, tmp_path):
+    answers = FIRST_PROMPTS | {"production": "yes", "IPv4 address": "", "backups go": "s3://copies", "DNS provider": "None"}
+    shell(INIT, tmp_path, answers=answers, **KEYS)
+    assert "acme_provider" not in (tmp_path / "inventory/hosts.yml").read_text()
+
+
+@pytest.mark.long
 def test_init_refuses_incomplete_acme_answers(shell, tmp_path):
     said = shell(f"{INIT} {SCRIPTED} -e acme_provider=Route53 -e acme_variables=a-typed-secret", tmp_path, status=2, **KEYS)
     assert all(fault in said for fault in ("provider is 'Route53'", "email is ''", "not in the environment"))
