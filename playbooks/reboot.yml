@@ -21,6 +21,7 @@
           - query('ansible.builtin.varnames', '^reboot_(?!when_required$).*(when|requi|need)') | length == 0
         fail_msg: The option is reboot_when_required, and its value is true or false. Nothing was rebooted
         quiet: true
+      any_errors_fatal: true
 
     - name: Lock the cluster
       ansible.builtin.import_role:

@@ -25,6 +25,8 @@
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror
   gather_facts: false
   become: true
+  vars:
+    __mesh: "{{ groups | neon_mesh(hostvars, inventory_hostname) }}"
   tasks:
     # A silent peer that Ansible reaches, and whose mesh is up, is behind a firewall. The checks below would blame its services.
     - name: List the addresses of the interfaces that are up
@@ -32,6 +34,7 @@
         argv: [ip, -oneline, address, show, up]
       register: __addresses
       changed_when: false
+      when: __mesh | length > 0
 
     - name: Ping the other machines
       neon_mesh_ping:
@@ -39,8 +42,7 @@
         running: "{{ __mesh.peers | selectattr('address', 'in', __listed | regex_findall('inet ([0-9.]+)/')) | list }}"
       when: __mesh | length > 0
       vars:
-        __listed: "{{ ansible_play_hosts | map('extract', hostvars) | map(attribute='__addresses.stdout') | join(' ') }}"
-        __mesh: "{{ groups | neon_mesh(hostvars, inventory_hostname) }}"
+        __listed: "{{ ansible_play_hosts | map('extract', hostvars) | map(attribute='__addresses.stdout', default='') | join(' ') }}"
 
 - name: Check that every service is running
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror
