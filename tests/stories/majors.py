@@ -115,9 +115,9 @@ def write_inventory(cluster: Cluster) -> None:
 
 def deploy(cluster: Cluster, repository: AptRepository) -> None:
     repository.publish()
-    cluster.variables["postgres_repository_url"] = repository.serve(cluster, "one")
+    cluster.variables["postgres_repository_url"] = url = repository.serve(cluster, "one")
     say("PGDG's key has not signed this repository")
-    cluster.play_once("site.yml", fails_with=f"must reach {cluster.variables['postgres_repository_url']}")
+    cluster.play_once("site.yml", fails_with=f"must reach {url}")
     cluster.variables["postgres_repository_key"] = repository.key
     cluster.play_once("site.yml")
     cluster.ask(f"CREATE EXTENSION vector; {_ORDERS}")
