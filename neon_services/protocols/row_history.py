@@ -6,6 +6,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Struct
 
 from neon_services.ground.validation import about
+from neon_services.protocols.migration_check import Advice, Check, Question, Workload
 
 JOB_PREFIX = "history-"
 REPORT_FILE = "report.json"
@@ -50,7 +51,7 @@ class Order(Struct):
     """The history job's order, in ``spec.history``."""
 
     #: "take_back" is an undo with the fields from ``commits`` on.
-    kind: Literal["transactions", "transaction", "undo", "take_back", "diff", "columns"]
+    kind: Literal["transactions", "transaction", "undo", "take_back", "diff", "columns", "check", "advise"]
     sources: dict[str, Source]
     before: Moment  #: if the order is about one transaction, the start of its commit record
     after: Moment  #: if the order is about one transaction, the present of its branch
@@ -70,6 +71,8 @@ class Order(Struct):
     except_columns: list[str] = []
     live: Live | None = None
     confirm: bool = False  #: the user accepts the doubts about an undo
+    workload: Workload | None = None  #: of "check" and "advise"
+    question: Question | None = None  #: of "advise"
 
     def moment_at(self, lsn: int) -> Moment:
         """Return the LSN with the timeline that has the record which begins there.
@@ -148,6 +151,8 @@ class Report(Struct, omit_defaults=True):
     conflict_count: int | None = None
     conflicts: Annotated[list[Conflict] | None, about("Up to the limit.")] = None
     sql: Annotated[str | None, about("The undo, as one transaction. Absent with conflicts; empty without rows.")] = None
+    check: Check | None = None
+    advice: Advice | None = None
     columns: Annotated[str | None, about("Internal.")] = None
 
 
