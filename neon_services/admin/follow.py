@@ -6,8 +6,8 @@ from typing import Any
 
 from neon_services.admin.client import RequestFailed
 from neon_services.admin.cluster import Cluster
-from neon_services.admin.output import Result, printable
 from neon_services.admin.progress import Progress
+from neon_services.developer.output import Result, printable
 from neon_services.ground.errors import NeonError
 
 _PATH = "/control/v1/follow"

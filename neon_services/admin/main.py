@@ -13,15 +13,18 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from neon_services import __version__
-from neon_services.admin import completion, follow, placement, programs, repair, reports, row_history
+from neon_services.admin import completion, follow, placement, programs, repair, reports
 from neon_services.admin.audit import audited
 from neon_services.admin.backup import commands as backup
 from neon_services.admin.client import TOKEN_LIFE_S, Client, read_file, read_local_state
 from neon_services.admin.cluster import PATHS, Cluster, Node
-from neon_services.admin.output import EXIT_PROBLEMS, Result, printable
-from neon_services.ground.errors import ConfigError, NeonError
+from neon_services.developer import commands as history_commands
+from neon_services.developer.history import History
+from neon_services.developer.output import Outcome, Result, finish
+from neon_services.ground.errors import ConfigError
 from neon_services.ground.lsn import Lsn, parse_lsn
 from neon_services.ground.net import Endpoint, parse_endpoint
 from neon_services.ground.signing import Scope
@@ -31,10 +34,11 @@ from neon_services.protocols import shared_options
 from neon_services.protocols.node_status import PAGESERVER, SAFEKEEPER
 
 _EPILOG = """A TENANT is a tenant id, a project id or a project name. A TIMELINE is a timeline id, or PROJECT/BRANCH.
-Exit status: 0 done, 1 failed, 2 wrong usage, 3 the output lists problems."""
+Exit status: 0 done, 1 failed, 2 wrong usage, 3 the output lists problems, 4 a migration's check is incomplete."""
 _SCOPES = (Scope.INFRA, Scope.PAGESERVER_API, Scope.SAFEKEEPER_DATA, Scope.PROXY, Scope.ADMIN)
+_JSON: dict[str, Any] = {"dest": "output", "action": "store_const", "const": "json"}
 _LOGIN = ("host", "port", "user", "dbname", "sslmode", "sslrootcert")
-Run = Callable[[Cluster, argparse.Namespace], Result | None]
+Run = Callable[[Cluster, argparse.Namespace], Outcome]
 Options = Callable[[argparse.ArgumentParser], list[argparse.Action]]
 
 
@@ -92,7 +96,7 @@ def make_parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=f"neon-admin {__version__}")
-    parser.add_argument("--json", action="store_true", help="print {rows, message, problems} as JSON")
+    parser.add_argument("--json", **_JSON, default="table", help="print {rows, message, problems} as JSON")
     commands = parser.add_subparsers(required=True, title="commands", metavar="COMMAND", prog="neon-admin")
     _add_connection_options(parser)
     parser.set_defaults(find_cluster=find_cluster)
@@ -100,7 +104,7 @@ def make_parser() -> argparse.ArgumentParser:
     def command(name: str, text: str, run: Run, *positionals: str, under: Any = commands) -> argparse.ArgumentParser:
         sub: argparse.ArgumentParser = under.add_parser(name, help=text, description=text, epilog=_EPILOG, allow_abbrev=False)
         sub.set_defaults(run=run, title=sub.prog)
-        sub.add_argument("--json", action="store_true", default=argparse.SUPPRESS, help="print JSON")
+        sub.add_argument("--json", **_JSON, default=argparse.SUPPRESS, help="print JSON")
         for positional in positionals:
             sub.add_argument(positional, metavar=positional.upper(), help=f"the {positional.replace('_', ' ')} to act on")
         return sub
@@ -150,7 +154,7 @@ def make_parser() -> argparse.ArgumentParser:
         "endpoint_id",
     )
     sub.add_argument("--to", metavar="HOST", help="compute host (default: its standby's, the least loaded one, or its own)")
-    row_history.add_commands(command)
+    _add_history_commands(command)
     sub = command("deregister", "remove a drained or lost node", lambda c, a: placement.deregister(c, a.kind, a.id))
     sub.add_argument("kind", choices=list(PATHS), help="type of the node")
     sub.add_argument("id", metavar="ID", help="id of the node")
@@ -242,6 +246,20 @@ def make_parser() -> argparse.ArgumentParser:
     )
     sub.set_defaults(find_cluster=lambda _: None)
     return parser
+
+
+def _add_history_commands(command: Callable[..., argparse.ArgumentParser]) -> None:
+    def of_project(name: str, text: str, run: history_commands.Run) -> argparse.ArgumentParser:
+        sub = command(name, text, lambda c, a: run(_history(c, a.name, a.branch or "-"), a))
+        sub.add_argument("name", metavar="PROJECT", help="name or ID of the project")
+        return sub
+
+    history_commands.add_commands(of_project)
+
+
+def _history(cluster: Cluster, project: str, branch: str) -> History:
+    cluster.require_control_plane()
+    return History(f"/control/v1/history/{cluster.tenant(project).project_id}/{quote(branch, safe='')}", cluster.control)
 
 
 def _add_programs(command: Callable[..., argparse.ArgumentParser], commands: Any) -> None:
@@ -416,21 +434,15 @@ def _cluster_if_selected(arguments: argparse.Namespace) -> Cluster | None:
 
 def main(argv: list[str] | None = None) -> int:
     arguments = make_parser().parse_args(argv)
-    try:
+
+    def run() -> Outcome:
         cluster = arguments.find_cluster(arguments)
         with audited(cluster, arguments, sys.argv[1:] if argv is None else argv) as command:
-            result: Result | None = arguments.run(cluster, arguments)
-            command.outcome = "failed" if result and result.problems else "succeeded"
-        if result is None:
-            return 0
-        if text := result.as_json() if arguments.json else result.as_text():
-            print(text, flush=True)
-    except (NeonError, OSError) as error:
-        print(f"error: {printable(str(error))}", file=sys.stderr)
-        return 2 if isinstance(error, ConfigError) else 1
-    except KeyboardInterrupt:
-        return 130
-    return EXIT_PROBLEMS if result.problems else 0
+            result: Outcome = arguments.run(cluster, arguments)
+            command.outcome = "failed" if result and result.status else "succeeded"
+        return result
+
+    return finish(run, as_json=arguments.output == "json")
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from urllib.parse import quote
 
 from neon_services.admin.cluster import PATHS, Cluster, Node, Tenant
-from neon_services.admin.output import Result, listed
+from neon_services.developer.output import Result, listed
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.protocols.node_status import COMPUTE_HOST, PAGESERVER, SAFEKEEPER
 

@@ -17,7 +17,7 @@ import msgspec
 
 from neon_services.admin.client import read_local_state
 from neon_services.admin.cluster import Cluster
-from neon_services.admin.output import EXIT_PROBLEMS, Result
+from neon_services.developer.output import EXIT_PROBLEMS, Result
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.local.processes import DEFAULT_DATA, LIBRARIES
 from neon_services.local.services import ROOT_KEY, bucket_option
@@ -122,7 +122,7 @@ def _run(argv: list[str], arguments: Namespace, **options: Any) -> Result:
     Without --json the output appears at once, because a check can take hours.
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the program ends too
-    options |= {"stdout": subprocess.PIPE if arguments.json else None, "stderr": subprocess.PIPE}
+    options |= {"stdout": subprocess.PIPE if arguments.output == "json" else None, "stderr": subprocess.PIPE}
     with subprocess.Popen([*argv, *_forwarded(arguments)], text=True, errors="replace", **options) as program:
         try:
             output, log = program.communicate()

@@ -9,8 +9,8 @@ from typing import Any
 
 from neon_services.admin.client import RequestFailed
 from neon_services.admin.cluster import Cluster, Node, ask_all
-from neon_services.admin.output import Result, listed
 from neon_services.consensus import term_history
+from neon_services.developer.output import Result, listed
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.ground.signing import Scope

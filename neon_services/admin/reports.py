@@ -7,7 +7,7 @@ import msgspec
 from neon_services.admin.backup.reports import backup_status
 from neon_services.admin.cluster import PATHS, Cluster
 from neon_services.admin.findings import findings
-from neon_services.admin.output import Result
+from neon_services.developer.output import Result
 from neon_services.protocols.judgement import Findings
 from neon_services.protocols.node_status import PAGESERVER
 

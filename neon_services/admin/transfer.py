@@ -10,10 +10,10 @@ from urllib.parse import quote
 from neon_services.admin.client import RequestFailed
 from neon_services.admin.cluster import Cluster
 from neon_services.admin.data_directory import unpacking
-from neon_services.admin.output import Result, printable
 from neon_services.admin.progress import Progress
 from neon_services.admin.repair import end_lsn, wait_for_commits
 from neon_services.admin.source import Source
+from neon_services.developer.output import Result, printable
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn

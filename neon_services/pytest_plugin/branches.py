@@ -18,7 +18,7 @@ from urllib.parse import urlencode, urlsplit
 
 import psycopg
 
-from .api import Api, ApiFailure
+from ..developer.api import Api, ApiFailure
 
 LIFETIME = timedelta(minutes=15)
 _READ_CATALOGS = "SELECT count(*) FROM pg_class c JOIN pg_attribute ON attrelid = c.oid JOIN pg_type t ON t.oid = atttypid"
@@ -171,7 +171,7 @@ class Branches:
         try:
             return self._api.change("POST", self._path, {"branch": branch, "endpoints": endpoints})
         except ApiFailure as failure:
-            if "BRANCHES_LIMIT_EXCEEDED" in str(failure):
+            if failure.code == "BRANCHES_LIMIT_EXCEEDED":
                 raise ApiFailure(
                     f"the project has no room for more branches: lower neon_ahead ({failure})", failure.status
                 ) from None

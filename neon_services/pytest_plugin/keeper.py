@@ -10,7 +10,7 @@ import threading
 import time
 from typing import Any
 
-from .api import Api, ApiFailure
+from ..developer.api import Api, ApiFailure
 from .branches import LIFETIME, Branch, Branches, Settings
 
 _END = {"do": "end"}

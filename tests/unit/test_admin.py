@@ -11,9 +11,9 @@ import pytest
 from neon_services.admin import programs
 from neon_services.admin.cluster import Cluster, Tenant, Timeline
 from neon_services.admin.main import main
-from neon_services.admin.output import Result
 from neon_services.admin.repair import Copy, divergences
 from neon_services.control_plane.state.people import ProjectRole
+from neon_services.developer.output import Result
 from neon_services.ground.errors import ConfigError
 from neon_services.protocols import shared_options
 from neon_services.protocols.safekeeper_messages import TermLsn

@@ -27,8 +27,9 @@ TOOLS = ("local",)
 READERS = {
     "storage_scrubber": ("safekeeper", "pageserver"),
     "mirror": ("safekeeper", "pageserver", "control_plane"),
-    "admin": ("local",),
-    "pytest_plugin": (),
+    "admin": ("local", "developer"),
+    "developer": (),
+    "pytest_plugin": ("developer",),
 }
 PACKAGES = (*LAYERS, *SERVICES, *TOOLS, *READERS)
 FOLDERS = sorted(

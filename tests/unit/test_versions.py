@@ -19,7 +19,8 @@ def test_each_version_has_a_section_with_upgrade_steps():
     assert [section.split()[0] for section in sections] == [__version__, *reversed(RELEASES)]
     assert all("\n### Upgrading\n" in section for section in sections[:-1]), "a section lacks the heading Upgrading"
     assert PROJECT["version"] == __version__
-    assert f'\nversion = "{__version__}"\n' in (REPOSITORY / "neon_services/pytest_plugin/pyproject.toml").read_text()
+    for folder in ("developer", "pytest_plugin"):
+        assert f'\nversion = "{__version__}"\n' in (REPOSITORY / "neon_services" / folder / "pyproject.toml").read_text()
     assert f"\nversion: {__version__}\n" in (REPOSITORY / "galaxy.yml").read_text()
 
 

@@ -25,8 +25,8 @@ from neon_services.admin.backup.source import BaseSource, HistoryLost, WalSource
 from neon_services.admin.backup.target import Target
 from neon_services.admin.client import Client
 from neon_services.admin.cluster import Node, Tenant, Timeline
-from neon_services.admin.output import printable
 from neon_services.admin.progress import Progress
+from neon_services.developer.output import printable
 from neon_services.ground.errors import Cancelled, ConfigError, NeonError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn, segment_number
 from neon_services.wal.first_checkpoint import segments_with

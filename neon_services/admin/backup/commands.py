@@ -10,7 +10,7 @@ from pathlib import Path
 
 from neon_services.admin.backup import reports
 from neon_services.admin.cluster import Cluster
-from neon_services.admin.output import Result
+from neon_services.developer.output import Result
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.units import parse_duration
 from neon_services.protocols.backup_reports import DrillReport

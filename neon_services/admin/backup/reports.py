@@ -11,7 +11,7 @@ import msgspec
 
 from neon_services.admin.backup.catalog import format_time
 from neon_services.admin.client import read_file
-from neon_services.admin.output import Result
+from neon_services.developer.output import Result
 from neon_services.ground.durable import replace_durably
 from neon_services.protocols.backup_reports import BACKUPS_FILE, DRILLS_FILE, BackupReport, DrillReport, judge_backups
 

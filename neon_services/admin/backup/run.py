@@ -15,7 +15,7 @@ from neon_services.admin.backup.reports import EVERY_DEFAULT
 from neon_services.admin.backup.source import WalSource
 from neon_services.admin.backup.target import Target
 from neon_services.admin.cluster import Cluster, Node, Tenant, Timeline, branch_names
-from neon_services.admin.output import Result
+from neon_services.developer.output import Result
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.lsn import format_lsn
 from neon_services.protocols.backup_reports import BackupReport, BranchReport

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from neon_services.pytest_plugin.api import Api, ApiFailure
+from neon_services.developer.api import Api, ApiFailure
 from neon_services.pytest_plugin.branches import LIFETIME, Branches, Settings
 from tests.harness.manual import documented, example_files
 from tests.harness.manual.shell import Shell
@@ -55,7 +55,9 @@ def test_the_guide(shell):
 
 
 def test_it_installs_alone(shell, tmp_path):
-    command = documented('pip install "git+GIT_URL', {"GIT_URL": Path(__file__).parents[3].as_uri()})
+    command = documented(
+        'pip install "git+GIT_URL#subdirectory=neon_services/pytest', {"GIT_URL": Path(__file__).parents[3].as_uri()}
+    )
     shell.run(f"{sys.executable} -m venv .alone && .alone/bin/{command}")
     assert not list(tmp_path.glob(".alone/lib/*/site-packages/neon_services"))
     assert "3 passed" in shell.run("env -u PYTHONPATH .alone/bin/pytest --neon-project shop")
@@ -65,14 +67,14 @@ def test_it_says_what_it_waits_for_and_gives_up_with_the_cause(monkeypatch):
     for name, value in (("NEON_API_HOST", "http://127.0.0.1/api/v2"), ("NEON_API_KEY", "key")):
         monkeypatch.setenv(name, value)
     for name in ("_QUIET_S", "_TIMEOUT_S"):
-        monkeypatch.setattr(f"neon_services.pytest_plugin.api.{name}", 0)
+        monkeypatch.setattr(f"neon_services.developer.api.{name}", 0)
     said = []
 
     def busy(*_):
         wait_until(lambda: said, "the message")
         raise ApiFailure("no host has room", 503)
 
-    monkeypatch.setattr(Api, "_request", busy)
+    monkeypatch.setattr(Api, "request", busy)
     with pytest.raises(ApiFailure, match="gave up after 0 s: no host has room"):
         Api(said.append)("POST", "/start")
     assert said == ["POST /start: no answer yet"]
