@@ -87,6 +87,7 @@ typedef char *NeonReadBuffer;
 #define neon_no_walsender_is_free()		(ProcGlobal->walsenderFreeProcs == NULL)
 #define neon_lock_list_is_empty			SHMQueueEmpty
 #define XACT_XINFO_HAS_RELFILELOCATORS	XACT_XINFO_HAS_RELFILENODES
+#define rd_firstRelfilelocatorSubid		rd_firstRelfilenodeSubid
 #define member_can_set_role				is_member_of_role_nosuper
 #define pgstat_get_local_beentry_by_index	pgstat_fetch_stat_local_beentry
 #endif
@@ -160,6 +161,7 @@ typedef char *NeonReadBuffer;
 #define neon_check_sasl				CheckSASLAuth
 #define neon_log_level				log_min_messages
 #define AmRepackWorker()			false
+#define TupleDescFinalize(row)		((void) (row))
 #endif
 
 #endif							/* NEON_MAJORS_H */

@@ -91,6 +91,7 @@ class ExternalApi:
         router.add_get("/verifier", self._verifier_of_role)
         router.add_post("/collations", self._collations)
         router.add_post("/checkpoint", self._checkpoint)
+        router.add_post("/records", self._records)
         router.add_post("/seal", self._seal)
         router.add_post("/terminate", self._terminate)
         router.add_post("/check_writability", self._check_writability)
@@ -158,6 +159,11 @@ class ExternalApi:
         if database := request.query.get("refresh"):
             await self._node.collations.refresh(server, database)
         return _json(msgspec.to_builtins(await self._node.collations.check(server)))
+
+    async def _records(self, request: web.Request) -> web.Response:
+        self._serving("records")
+        records = await self._node.recorder.fetch(up_to_now="up_to_now" in request.query)
+        return web.Response(body=msgspec.json.encode(records), content_type="application/json")
 
     async def _checkpoint(self, _: web.Request) -> web.Response:
         self._serving("checkpoint")

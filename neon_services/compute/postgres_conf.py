@@ -46,6 +46,15 @@ _DEFAULTS = {
     "effective_io_concurrency": "64",
     "maintenance_io_concurrency": "64",
 }
+#: A parameter may be a password, whatever its statement says.
+_ENDPOINT_DEFAULTS = {"log_lock_waits": "on", "log_min_duration_statement": "1s", "log_parameter_max_length": "0"}
+#: The API parses an endpoint's log (control_plane/api/logs/log_records.py).
+_LOG_FORMAT = {
+    "log_line_prefix": "%m [%p] %quser=%u db=%d ",
+    "log_timezone": "UTC",
+    "log_destination": "stderr",
+    "logging_collector": "off",
+}
 _LIBRARY_DEFAULTS = {
     "pg_cron": {"cron.use_background_workers": "on"},  # by default it logs in by TCP, for which it has no password
     "timescaledb": {"timescaledb.telemetry_level": "off"},
@@ -198,9 +207,10 @@ def make_postgres_settings(
     forced = _forced(spec, library, preload, int(port), socket_directory, pgdata)
     forced |= {"neon.privileged_role_name": privileged_role}
     if spec.endpoint_id:  # the proxy is the only way in, also for a superuser who wants to take ALTER SYSTEM back
-        forced |= {name: values[name] for name in ("listen_addresses", "ssl") if name in values}
+        forced |= {name: values[name] for name in ("listen_addresses", "ssl") if name in values} | _LOG_FORMAT
     forced |= standby
     defaults = _DEFAULTS | _wal_sizes(disk_bytes, spec.memory_limit_mb or spec.memory_mb)
+    defaults |= _ENDPOINT_DEFAULTS if spec.endpoint_id else {}
     defaults |= {name: value for loaded in preload for name, value in _LIBRARY_DEFAULTS.get(loaded, {}).items()}
     defaults |= {"neon.memory_limit": f"{spec.memory_limit_mb}MB"} if spec.memory_limit_mb else {}
     workers = _OWN_WORKERS + workers_of(preload)

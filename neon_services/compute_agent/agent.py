@@ -20,6 +20,7 @@ from neon_services.compute_agent.log_files import read_page
 from neon_services.compute_agent.metering import INTERVAL_S, Metering
 from neon_services.compute_agent.parking import Parking
 from neon_services.compute_agent.place import Place
+from neon_services.compute_agent.queries.collector import QueryHistory
 from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.upgrade import Upgrade
 from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted
@@ -30,6 +31,7 @@ from neon_services.ground.tls import ServerTls
 from neon_services.protocols.collations import CollationReport
 from neon_services.protocols.follow import Report
 from neon_services.protocols.health import Problem
+from neon_services.protocols.query_history import READING_S, Question
 from neon_services.protocols.usage import METERS_PER_PAGE, Disk, HostUsage, LogPage, Samples
 
 log = logging.getLogger(__name__)
@@ -67,6 +69,7 @@ class Agent:
         left = RestingPorts(directory)
         self._parking = Parking(directory, trash)
         self._metering = Metering(directory / "_usage")
+        self._query_history = QueryHistory(directory / "_queries")
         self._place = Place(
             settings,
             launcher,
@@ -78,6 +81,7 @@ class Agent:
             left_ports=left,
             parking=self._parking if settings.warm_wake else None,
             metering=self._metering,
+            query_history=self._query_history,
             reclaim_port=self._reclaim_port,
         )
         self._endpoints: dict[str, Endpoint] = {}
@@ -112,6 +116,22 @@ class Agent:
             await asyncio.gather(*(endpoint.measure(sample=True) for endpoint in self._endpoints.values() if endpoint.serves))
             await asyncio.shield(self._metering.save())  # its thread must not overlap with the save in close()
             await asyncio.sleep(began + INTERVAL_S - time.monotonic())
+
+    async def keep_collecting(self) -> None:
+        """Collect the query history of the running endpoints periodically, until cancelled."""
+        while True:
+            began = time.monotonic()
+            await asyncio.gather(*(endpoint.collect("periodic") for endpoint in self._endpoints.values() if endpoint.serves))
+            await self._query_history.tidy()
+            await asyncio.sleep(began + INTERVAL_S - time.monotonic())
+
+    async def excerpt(self, endpoint_id: str, question: Question) -> bytes:
+        """Return a part of an endpoint's query history, which is empty if it has not run on this host. Raises ApiError."""
+        if not ENDPOINT_ID.fullmatch(endpoint_id):
+            raise ApiError(400, f"{endpoint_id!r} is not the id of an endpoint")
+        if (endpoint := self._endpoints.get(endpoint_id)) and question.end > time.time() - READING_S:
+            await endpoint.collect("read")
+        return await self._query_history.excerpt(endpoint_id, question)
 
     async def keep_watching(self) -> None:
         """Kill hung computes and keep the probes of storage nodes up to date, until cancelled."""
@@ -162,6 +182,7 @@ class Agent:
         stop = self._place.launcher.computes_end()
         await asyncio.gather(*(endpoint.close(stop=stop) for endpoint in self._endpoints.values()))
         await self._metering.save()
+        await self._query_history.settle()
 
     @contextlib.contextmanager
     def _use(self, endpoint_id: str, kind: type[Endpoint] = Endpoint) -> Iterator[Endpoint]:
@@ -294,10 +315,12 @@ class Agent:
             "interrupted": sorted(self._place.scheduling - self._place.running),
         }
 
-    async def delete(self, endpoint_id: str) -> None:
-        """Stop an endpoint and delete its files, if there are any."""
+    async def delete(self, endpoint_id: str, *, has_moved: bool = False) -> None:
+        """Stop an endpoint and delete its files, if there are any. The query history stays, as it may explain the move."""
         with self._use(endpoint_id) as endpoint:
             await endpoint.delete()
+        if not has_moved:
+            await self._query_history.delete(endpoint_id)
 
     def room(self) -> dict[str, float]:
         """Return the host's capacity and its use, in running endpoints and in compute units."""

@@ -37,6 +37,7 @@ from neon_services.protocols.collations import CHECK_TIMEOUT_S, REPORT_BYTES_MAX
 from neon_services.protocols.follow import Report
 from neon_services.protocols.health import MESSAGE_CHARACTERS, Cause, Problem
 from neon_services.protocols.keep_awake import known_reasons
+from neon_services.protocols.query_history import RECORDS_BYTES_MAX
 from neon_services.protocols.usage import AMOUNT_MAX
 
 log = logging.getLogger(__name__)
@@ -286,6 +287,15 @@ class Compute:
         except (ComputeFailed, OSError, ValueError) as error:  # it may be ending just now
             log.info("%s: cannot measure it: %s", name, error)
         return resources, {figure: int(value) for figure, value in figures.items() if 0 <= value < AMOUNT_MAX}
+
+    async def records(self, timeout_s: float, *, up_to_now: bool) -> bytes:
+        """Fetch the new records of the query history (``protocols/query_history.py``). Raises ComputeFailed."""
+        status, content = await self._exchange(
+            "POST", "/records" + "?up_to_now" * up_to_now, None, timeout_s, RECORDS_BYTES_MAX
+        )
+        if status != 200:
+            raise ComputeFailed(f"compute_ctl has answered with status {status}")
+        return content
 
     async def ask_outcomes(self) -> None:
         """Bring ``outcomes`` up to date. Raises ComputeFailed."""

@@ -22,6 +22,7 @@ from neon_services.compute_agent.directory import Directory
 from neon_services.compute_agent.finding import Finding
 from neon_services.compute_agent.metering import Reading
 from neon_services.compute_agent.place import Place
+from neon_services.compute_agent.queries.collector import Occasion
 from neon_services.compute_agent.resting_ports import REST_S
 from neon_services.compute_agent.schema import dump_schema
 from neon_services.compute_agent.sizing import outgrows
@@ -316,6 +317,11 @@ class Endpoint:
             if sample and compute.serves and not file.wanted.is_standby:
                 metering.add_sample(self.id, reading)
 
+    async def collect(self, occasion: Occasion) -> None:
+        """Add what its compute has recorded to the query history."""
+        if self._compute is not None and self.file is not None and self._place.query_history is not None:
+            await self._place.query_history.collect(self.id, self._compute, self.file.wanted, occasion)
+
     def describe(self) -> dict[str, Any]:
         """Return the endpoint as the API shows it."""
         compute = self._compute
@@ -560,7 +566,7 @@ class Endpoint:
         compute = self._compute
         if compute is None:
             return
-        await self.measure(sample=False)
+        await asyncio.gather(self.measure(sample=False), self.collect("last"))
         self._unwatch()
         in_order = compute.serves
         await compute.stop(patience_s)
@@ -572,12 +578,12 @@ class Endpoint:
         self.ended_at = time.monotonic()
         self._place.running.discard(self.id)
         self._place.reserved.pop(self.id, None)
+        if self._place.query_history is not None:
+            self._place.query_history.end_run(self.id)
         try:
             await self._clear(crashed=crashed)
             # no control plane will ask for the deletion of these
-            if (wanted := self.file and self.file.wanted) and (
-                wanted.past_of is not None or wanted.is_copy or wanted.is_follower or wanted.is_history
-            ):
+            if self.file is not None and self.file.wanted.is_transient:
                 self._place.trash.take(self._directory.path)
                 self._forget()
         except OSError as error:

@@ -17,6 +17,7 @@ from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application, query_int, read_json_object, require_field
 from neon_services.ground.validation import convert
 from neon_services.lanes.structures import why_unavailable
+from neon_services.protocols import query_history
 from neon_services.protocols.catalogs import SPEC_MAX_BYTES
 from neon_services.protocols.differences import Journal
 from neon_services.protocols.links import Question
@@ -92,6 +93,7 @@ class HttpApi:
         router.add_get("/v1/usage", self._usage)
         router.add_get("/v1/endpoint/{endpoint_id}/logs", self._logs)
         router.add_get("/v1/endpoint/{endpoint_id}/metrics", self._samples)
+        router.add_post("/v1/endpoint/{endpoint_id}/excerpt", self._excerpt)
         router.add_get("/v1/endpoint", self._list)
         router.add_get("/v1/endpoint/{endpoint_id}", self._describe)
         router.add_put("/v1/endpoint/{endpoint_id}", self._wake)
@@ -139,6 +141,11 @@ class HttpApi:
     async def _samples(self, request: web.Request) -> web.Response:
         hours = min(query_int(request, "hours") or 1, HISTORY_HOURS)
         return json_response(msgspec.to_builtins(await self._agent.samples(request.match_info["endpoint_id"], hours)))
+
+    async def _excerpt(self, request: web.Request) -> web.Response:
+        question = convert(await read_json_object(request), query_history.Question)
+        excerpt = await self._agent.excerpt(request.match_info["endpoint_id"], question)
+        return web.Response(body=excerpt, content_type="application/json")
 
     async def _list(self, request: web.Request) -> web.Response:
         endpoints = await self._agent.describe_all(request.query.get("tenant_id"))
@@ -215,7 +222,7 @@ class HttpApi:
         return json_response(msgspec.to_builtins(report))
 
     async def _delete(self, request: web.Request) -> web.Response:
-        await self._agent.delete(request.match_info["endpoint_id"])
+        await self._agent.delete(request.match_info["endpoint_id"], has_moved="has_moved" in request.query)
         return json_response(None)
 
     async def _libraries(self, request: web.Request) -> web.Response:

@@ -9,6 +9,7 @@ from neon_services.compute_agent.directory import Trash
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.metering import Metering
 from neon_services.compute_agent.parking import Parking
+from neon_services.compute_agent.queries.collector import QueryHistory
 from neon_services.compute_agent.reach import Reach
 from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.wanted import PORTS_PER_ENDPOINT, HostSettings, port_candidates
@@ -37,6 +38,7 @@ class Place:
     reserved: dict[str, float] = field(default_factory=dict)
     parking: Parking | None = None
     metering: Metering | None = None
+    query_history: QueryHistory | None = None
     reach: Reach = field(default_factory=Reach)
     reclaim_port: Callable[[], bool] = bool  #: frees that of a suspended endpoint, if there is one
 

@@ -94,7 +94,16 @@ class Wanted:
 
     def follows_move(self, other: "Wanted") -> bool:
         """Return whether the endpoint has changed its host since the other request."""
-        return self._number("moves") > other._number("moves")
+        return self.moves > other.moves
+
+    @property
+    def moves(self) -> int:
+        return self._number("moves")
+
+    @property
+    def is_transient(self) -> bool:
+        """Return whether this is a job or a compute of the past, of which no control plane keeps a record."""
+        return self.past_of is not None or self.is_copy or self.is_follower or self.is_history
 
     @property
     def idle_timeout_s(self) -> int | None:

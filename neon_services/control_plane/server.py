@@ -32,9 +32,11 @@ from neon_services.control_plane.api.middleware import Access
 from neon_services.control_plane.api.monitoring import MonitoringHandlers
 from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.projects import ProjectHandlers
+from neon_services.control_plane.api.queries.checks import CheckHandlers
+from neon_services.control_plane.api.queries.history import QueryHistoryHandlers
 from neon_services.control_plane.api.refresh import RefreshHandlers
 from neon_services.control_plane.api.restore import RestoreHandlers
-from neon_services.control_plane.api.row_history import RowHistoryHandlers
+from neon_services.control_plane.api.row_history import OPERATORS_HISTORY, RowHistoryHandlers, for_operator
 from neon_services.control_plane.api.schema import SchemaHandlers
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.api.sessions import SessionHandlers
@@ -94,6 +96,8 @@ def public_application(services: Services, audit_log: AuditLog | None = None) ->
         ScheduleHandlers(services),
         RestoreHandlers(services, branches),
         RowHistoryHandlers(services, branches),
+        QueryHistoryHandlers(services),
+        CheckHandlers(services, branches),
         MaskingHandlers(branches),
         RefreshHandlers(services, branches),
         ApprovalHandlers(services),
@@ -132,7 +136,8 @@ def make_server(
     application.add_subapp("/api/v2", public_application(services, audit_log))
     application.add_routes(console_routes())
     branches = BranchHandlers(services, EndpointHandlers(services))
-    application.add_routes(RowHistoryHandlers(services, branches).operator_routes())
+    for history in (RowHistoryHandlers(services, branches), QueryHistoryHandlers(services), CheckHandlers(services, branches)):
+        application.add_routes(history.routes(OPERATORS_HISTORY, lambda handler: for_operator(services, handler)))
     proxies, past = web.Application(), Past(services, branches)
     proxies.add_routes(ProxyApi(services.computes, services.front, past, services.diagnosis).routes())
     proxies.add_routes(IdleSessions(services.computes, services.nodes).routes())

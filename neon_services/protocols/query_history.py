@@ -16,6 +16,7 @@ KEPT_S, TEXTS_KEPT_S = 7 * 86400, 35 * 86400
 TEXT_CHARACTERS = 32 << 10
 RECORDS_BYTES_MAX = 16 << 20
 STATEMENTS_MAX = 20_000  #: in one answer of an agent
+OTHERS = "0" * 12  #: the ID under which the less busy statements of a slice are summed
 
 _Amount = Annotated[int, Meta(ge=0, lt=1 << 48)]
 _Name = Annotated[str, Meta(max_length=128)]
@@ -48,7 +49,7 @@ class Block(Struct, array_like=True):
     waiter_application: _Name
     waiter_statement: _Id
     mode: _Name
-    count: _Amount  #: the most waiters at one time
+    count: _Amount = 0  #: the most waiters at one time
 
 
 class Counters(Struct, array_like=True):
@@ -84,6 +85,18 @@ class Run(Struct, array_like=True):
     start: int
     end: int | None  #: None: it still runs
     moves: int  #: how often the endpoint had changed its host by then
+
+
+class Question(Struct):
+    """What a control plane asks an agent about a period."""
+
+    #: "recorded" has the calls of the period, and all statements of the database that have run in the last 35 days.
+    kind: Literal["activity", "counters", "recorded", "texts"]
+    start: int = 0
+    end: int = 0
+    step_s: Annotated[int, Meta(ge=1)] = SLICE_S
+    database: str = ""
+    ids: list[_Id] = []
 
 
 class Excerpt(Struct):

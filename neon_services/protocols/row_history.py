@@ -72,6 +72,7 @@ class Order(Struct):
     live: Live | None = None
     confirm: bool = False  #: the user accepts the doubts about an undo
     workload: Workload | None = None  #: of "check" and "advise"
+    is_database_named: bool = False  #: so the user of "check" knows that others are not checked
     question: Question | None = None  #: of "advise"
 
     def moment_at(self, lsn: int) -> Moment:

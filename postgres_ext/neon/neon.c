@@ -133,6 +133,8 @@ _PG_init(void)
 	check_build();
 	end_with_compute_ctl();
 	neon_define_session_states();
+	neon_define_statements();
+	neon_define_ddl_lock_timeout();
 	neon_define_settings();
 	neon_guard_check();
 	neon_map_open();
@@ -149,6 +151,7 @@ _PG_init(void)
 	neon_fetch_segments_on_demand();
 	neon_guard_replication();
 	neon_guard_commits();
+	neon_trace_ddl();
 	neon_keep_slots();
 	neon_guard_archiver();
 	neon_limit_lag();

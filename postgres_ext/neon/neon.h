@@ -14,6 +14,14 @@
 /* ---- utility.c: statements that would copy files behind the storage manager */
 extern void neon_install_utility_hook(void);
 
+/* ---- ddl_trace.c: the WAL says which strong locks a transaction has held */
+extern void neon_define_ddl_lock_timeout(void);
+extern void neon_trace_ddl(void);
+extern void neon_run_traced(const NeonUtility *call, void (*run) (const NeonUtility *));
+
+/* ---- statements.c: the counters of pg_stat_statements, without its view */
+extern void neon_define_statements(void);
+
 /* ---- idle_sessions.c: sessions in a pool do not block statements about their database */
 extern void neon_watch_pooling(void);
 extern void neon_note_discard(void);

@@ -97,7 +97,7 @@ note_source_state(char **value, void **extra, GucSource source)
 	{
 		neon_begin_file_message(SOURCE_STATE, strlen(*value));
 		XLogRegisterData(*value, strlen(*value));
-		neon_end_file_message();
+		neon_end_message();
 	}
 	return true;
 }

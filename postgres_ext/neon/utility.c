@@ -110,7 +110,7 @@ keep_system_settings(void)
 	neon_begin_file_message(SETTINGS_FILE, VARSIZE_ANY_EXHDR(content) + strlen(stamp));
 	XLogRegisterData(VARDATA_ANY(content), VARSIZE_ANY_EXHDR(content));
 	XLogRegisterData(stamp, strlen(stamp));
-	lsn = neon_end_file_message();
+	lsn = neon_end_message();
 	LWLockRelease(AutoFileLock);
 	XLogFlush(lsn);
 	neon_wait_for_quorum(lsn);
@@ -167,8 +167,9 @@ check_nesting(Node *statement, ProcessUtilityContext context)
 }
 
 static void
-run_statement(const NeonUtility *call, Node *statement)
+run_statement(const NeonUtility *call)
 {
+	Node	   *statement = call->plan->utilityStmt;
 	Oid			outer_user = neon_statement_user;
 
 	neon_statement_user = GetUserId();
@@ -224,7 +225,7 @@ neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree,
 	if (waits_for_storage(statement))
 		neon_wait_for_storage();
 	neon_close_idle_sessions(statement);
-	run_statement(&call, statement);
+	neon_run_traced(&call, run_statement);
 	neon_note_session_statement(statement);
 	if (discards_all)
 		neon_note_discard();

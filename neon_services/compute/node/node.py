@@ -53,6 +53,7 @@ from neon_services.compute.postgres_conf import (
     read_system_settings,
 )
 from neon_services.compute.proposer_child import ProposerChild, ProposerFailed, ProposerProgram, config_of
+from neon_services.compute.queries.recorder import Recorder
 from neon_services.compute.sessions import Server
 from neon_services.compute.spec import ComputeSpec
 from neon_services.compute.start_times import StartTimes, milliseconds_since
@@ -124,6 +125,7 @@ class ComputeNode:
         self.status = ComputeStatus()
         self.activity = ActivityWatch(self.status)
         self.keep_awake = KeepAwake(self.status, self.activity, options.pgdata)
+        self.recorder = Recorder(lambda: self.activity.connect_unnoticed(self.server, "postgres"))
         self.collations = Collations(self.activity)
         self.pooler = Pooler(options.pgdata, options.pooler_port)
         self.times = StartTimes()
@@ -579,6 +581,7 @@ class ComputeNode:
         environment = self._environment() | {"NEON_UNLOGGED_EPOCH": unlogged_epoch(self.options.pgdata)}
         whole, fixed = self._system_settings, self.settings.fixed
         fallbacks = fallback_settings(whole)
+        self.recorder.prepare(self.options.pgdata, self.server.major, fixed["shared_preload_libraries"])
         while True:
             try:
                 await self._postgres.start(environment, fixed)
@@ -597,6 +600,8 @@ class ComputeNode:
             (self.options.pgdata / "postgresql.auto.conf").write_bytes(make_system_settings(whole))
         self.times.start_postgres_ms = milliseconds_since(started)
         self._watches.hangs(self._postgres, self.server, self._progress)
+        if self.spec.endpoint_id and self.spec.static_lsn is None and not self.spec.is_standby:
+            self._spawn("the query history", lambda: self.recorder.run(self.status))
 
     async def _attach(self, settings: PostgresSettings, base_lsn: Lsn) -> None:
         attaching = asyncio.get_running_loop().create_task(

@@ -190,6 +190,9 @@ def _apply_settings(project: Project, settings: dict[str, Any]) -> None:
     project.shares_passwords = settings.pop("share_passwords_with_branches", project.shares_passwords)
     if not isinstance(project.shares_passwords, bool):
         raise Refused(422, "settings.share_passwords_with_branches must be true or false")
+    project.shares_statements = settings.pop("share_statements_with_branches", project.shares_statements)
+    if not isinstance(project.shares_statements, bool):
+        raise Refused(422, "settings.share_statements_with_branches must be true or false")
     if unknown := next((name for name, value in settings.items() if value), None):
         raise Refused(422, f"settings.{unknown} is not supported: omit it")
 

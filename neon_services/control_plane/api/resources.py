@@ -50,6 +50,9 @@ class ProjectSettings(TypedDict, total=False):
     share_passwords_with_branches: Annotated[
         bool, about("New branches keep the passwords of an unprotected source, and so can open it. Neon has no such field.")
     ]
+    share_statements_with_branches: Annotated[
+        bool, about("The migration check of any branch may show the default branch's statements. Neon has no such field.")
+    ]
     preload_libraries: Annotated[dict[str, Any], shaped_like(PreloadWish)]
     quota: Annotated[dict[str, Any], shaped_like(Quota, "Only an admin changes it. Absent fields keep their values.")]
 

@@ -115,6 +115,7 @@ def project(project_id: str, found: Project, front: Front, usage: ProjectUsage |
             "allowed_ips": {"ips": found.allowed_ips, "protected_branches_only": False},
             "enable_logical_replication": found.logical_replication,
             "share_passwords_with_branches": found.shares_passwords,
+            "share_statements_with_branches": found.shares_statements,
             "preload_libraries": _preload(found.preload or Preload()),
         },
         "default_endpoint_settings": found.endpoint_defaults,

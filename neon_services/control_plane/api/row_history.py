@@ -29,6 +29,9 @@ from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.row_history import Moment, Order, Status, Stretch
 
+HISTORY = "/projects/{project}/branches/{branch}/history"
+#: For ``neon-admin``. Here a branch may be a name, or "-" for the default branch.
+OPERATORS_HISTORY = "/control/v1/history/{project}/{branch}"
 _PERIOD_S = 3600
 _Handler = Callable[[web.Request], Awaitable[web.Response]]
 
@@ -44,15 +47,15 @@ class PeriodBody(_Body):
     until: Annotated[str | None, about("Likewise. Defaults to now.")] = None
 
 
-class _RowsBody(_Body, kw_only=True):
+class RowsBody(_Body, kw_only=True):
     role_name: Annotated[str | None, about("Whose rights and row security apply. Defaults to the database's owner.")] = None
 
 
-class TransactionBody(_RowsBody, kw_only=True):
+class TransactionBody(RowsBody, kw_only=True):
     transaction_id: Annotated[str, about("From the list.")]
 
 
-class UndoBody(_RowsBody, kw_only=True):
+class UndoBody(RowsBody, kw_only=True):
     """The request to undo one transaction, several transactions, or a period."""
 
     transaction_id: Annotated[str | None, about("From the list.")] = None
@@ -74,7 +77,7 @@ class UndoBody(_RowsBody, kw_only=True):
     password: Annotated[str | None, about("Of the role, to apply an undo if the API does not reveal it.")] = None
 
 
-class DataDiffBody(_RowsBody):
+class DataDiffBody(RowsBody):
     base_branch_id: Annotated[str | None, about("Defaults to the parent; with a base LSN or time, to this branch.")] = None
     base_lsn: PastLsn | None = None
     base_timestamp: PastTime | None = None
@@ -97,7 +100,22 @@ def history_jobs(services: Services, request: web.Request) -> HistoryJobs:
     return HistoryJobs(services.nodes, services.timelines, services.computes, state, project_id, branch_id, caller)
 
 
-def _lsn_or_time(text: str | None) -> tuple[str | None, str | None]:
+def for_operator(services: Services, handler: _Handler) -> _Handler:
+    """Adapt a handler of the public API to the operator's."""
+
+    async def answer(request: web.Request) -> web.Response:
+        await services.computes.newest_state()
+        try:
+            return await handler(request)
+        except Missing as error:
+            raise ApiError(404, str(error)) from error
+        except (Refused, NodeError) as error:
+            raise ApiError(error.status or 503, str(error)) from error
+
+    return answer
+
+
+def lsn_or_time(text: str | None) -> tuple[str | None, str | None]:
     return (text, None) if text and "/" in text else (None, text)
 
 
@@ -105,32 +123,13 @@ class RowHistoryHandlers:
     def __init__(self, services: Services, branches: BranchHandlers) -> None:
         self._services, self._branches = services, branches
 
-    def routes(
-        self, base: str = "/projects/{project}/branches/{branch}/history", wrap: Any = lambda handler: handler
-    ) -> list[web.RouteDef]:
+    def routes(self, base: str = HISTORY, wrap: Any = lambda handler: handler) -> list[web.RouteDef]:
         jobs = (self.transactions, self.transaction, self.undo, self.diff)
         return [
             *(web.post(f"{base}/{job.__name__}", wrap(job)) for job in jobs),
             web.get(f"{base}/jobs/{{job}}", wrap(self.status)),
             web.delete(f"{base}/jobs/{{job}}", wrap(self.cancel)),
         ]
-
-    def operator_routes(self) -> list[web.RouteDef]:
-        """Return the routes for ``neon-admin``, in which a branch may be a name, or "-" for the default branch."""
-
-        def wrap(handler: _Handler) -> _Handler:
-            async def answer(request: web.Request) -> web.Response:
-                await self._services.computes.newest_state()
-                try:
-                    return await handler(request)
-                except Missing as error:
-                    raise ApiError(404, str(error)) from error
-                except (Refused, NodeError) as error:
-                    raise ApiError(error.status or 503, str(error)) from error
-
-            return answer
-
-        return self.routes("/control/v1/history/{project}/{branch}", wrap)
 
     @route(role="developer", returns=Status)
     async def status(self, request: web.Request) -> dict[str, Any]:
@@ -147,10 +146,11 @@ class RowHistoryHandlers:
 
     async def _status(self, request: web.Request, method: str) -> dict[str, Any]:
         jobs = history_jobs(self._services, request)
-        return await self._tidy(jobs, await jobs.status(request.match_info["job"], method))
+        return await self.tidy(jobs, await jobs.status(request.match_info["job"], method))
 
-    async def _tidy(self, jobs: HistoryJobs, status: dict[str, Any]) -> dict[str, Any]:
-        if status["state"] == "failed":
+    async def tidy(self, jobs: HistoryJobs, status: dict[str, Any]) -> dict[str, Any]:
+        """Discard the trial branch of a job that has no further use for it, and return the job's status."""
+        if status["state"] == "failed" or "advice" in status.get("result", {}):
             await discard_trial(self._services, jobs.project_id, jobs.branch_id, status["id"])
         return status
 
@@ -158,20 +158,20 @@ class RowHistoryHandlers:
     async def transactions(self, request: web.Request) -> dict[str, Any]:
         """List the largest transactions of a period."""
         body, jobs = await read_body(request, PeriodBody), history_jobs(self._services, request)
-        last, until = await self._moment(jobs, jobs.branch_id, *_lsn_or_time(body.until)), _lsn_or_time(body.until)[1]
-        lsn, since = _lsn_or_time(body.since)
+        last, until = await self.moment(jobs, jobs.branch_id, *lsn_or_time(body.until)), lsn_or_time(body.until)[1]
+        lsn, since = lsn_or_time(body.since)
         if lsn is None and since is None:
             end = read_time(until, "until", future=False) if until else time.time()
             since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(end - _PERIOD_S))
         elif until and since and read_time(since, "since", future=False) > read_time(until, "until", future=False):
             raise Refused(422, "since must come before until")
-        stretches, is_whole = await self._period(jobs, last, lsn, since)
+        stretches, is_whole = await self.period(jobs, last, lsn, since)
         first = Moment(stretches[0].timeline, stretches[0].start)
         is_told = not is_whole and (body.since or jobs.state.project(jobs.project_id).branch(jobs.branch_id).last_reset_at)
         notes = ["the period begins later, with the branch, its last reset or its retained history"] if is_told else []
         return await self._start(request, jobs, body, Order("transactions", {}, first, last, stretches, notes=notes))
 
-    async def _period(self, jobs: HistoryJobs, last: Moment, lsn: str | None, since: str | None) -> tuple[list[Stretch], bool]:
+    async def period(self, jobs: HistoryJobs, last: Moment, lsn: str | None, since: str | None) -> tuple[list[Stretch], bool]:
         """Return the stretches of the branch's history from an LSN or a time up to ``last``, oldest first, and whether they
         reach back so far.
 
@@ -234,7 +234,7 @@ class RowHistoryHandlers:
         order.kind = "take_back" if not order.xid or body.columns or body.except_columns or body.apply or body.trial else "undo"
         order.skip_conflicts, order.fire_triggers = body.skip_conflicts or body.trial or body.in_batches, body.fire_triggers
         order.columns, order.except_columns, order.confirm = body.columns, body.except_columns, body.confirm
-        await self._complete(request, jobs, body, order)
+        await self.complete(request, jobs, body, order)
         if not (body.apply or body.trial):
             return await jobs.start(order)
         login, mark = UndoLogin(self._services, request, order.role, body.password), secrets.token_hex(MARK_BYTES)
@@ -242,7 +242,7 @@ class RowHistoryHandlers:
         try:
             order.live, host = await login.to(branch_id)
             order.live.in_batches = body.in_batches
-            return await self._tidy(jobs, await jobs.start(order, host, mark))
+            return await self.tidy(jobs, await jobs.start(order, host, mark))
         except (Refused, NodeError):
             await discard_trial(self._services, jobs.project_id, jobs.branch_id, mark)
             raise
@@ -268,7 +268,7 @@ class RowHistoryHandlers:
         return order
 
     async def _of_period(self, jobs: HistoryJobs, body: UndoBody) -> Order:
-        first, last = [await self._moment(jobs, jobs.branch_id, *_lsn_or_time(text)) for text in (body.since, body.until)]
+        first, last = [await self.moment(jobs, jobs.branch_id, *lsn_or_time(text)) for text in (body.since, body.until)]
         if first.timeline != last.timeline or first.lsn > last.lsn:
             raise Refused(422, "since must come before until, with no restore in between")
         return Order("take_back", {}, first, await jobs.end_of(last.timeline), [Stretch(last.timeline, first.lsn, last.lsn)])
@@ -285,20 +285,20 @@ class RowHistoryHandlers:
             require_use(request, base)
         else:
             base = next((i for i, branch in project.branches.items() if branch.name == base), base)
-        before = await self._moment(jobs, base, body.base_lsn, body.base_timestamp)
-        after = await self._moment(jobs, jobs.branch_id, body.lsn, body.timestamp)
+        before = await self.moment(jobs, base, body.base_lsn, body.base_timestamp)
+        after = await self.moment(jobs, jobs.branch_id, body.lsn, body.timestamp)
         stretches, fork = await jobs.between(before, after)
         return await self._start(request, jobs, body, Order("diff", {}, before, after, stretches, fork=fork))
 
-    async def _moment(self, jobs: HistoryJobs, branch_id: str, lsn: str | None, at: str | None) -> Moment:
+    async def moment(self, jobs: HistoryJobs, branch_id: str, lsn: str | None, at: str | None) -> Moment:
         point = await self._branches.point(jobs.project_id, branch_id, lsn, at, only_rows=True)
         return Moment(point.timeline, parse_lsn(point.lsn)) if point.lsn else await jobs.end_of(point.timeline)
 
     async def _start(self, request: web.Request, jobs: HistoryJobs, body: _Body, order: Order) -> dict[str, Any]:
-        await self._complete(request, jobs, body, order)
+        await self.complete(request, jobs, body, order)
         return await jobs.start(order)
 
-    async def _complete(self, request: web.Request, jobs: HistoryJobs, body: _Body, order: Order) -> None:
+    async def complete(self, request: web.Request, jobs: HistoryJobs, body: _Body, order: Order) -> None:
         """Add the database, the role and the tables. Raises Refused."""
         check_quota(jobs.state.project(jobs.project_id))
         catalog = await self._services.catalog(jobs.project_id, jobs.branch_id)
@@ -306,7 +306,7 @@ class RowHistoryHandlers:
         order.tables, order.limit = body.tables, body.limit
         if order.database not in (*catalog.databases, "postgres"):
             raise Refused(404, f"database {order.database!r} does not exist on this branch", Cause.DATABASE_NOT_FOUND)
-        if isinstance(body, _RowsBody):
+        if isinstance(body, RowsBody):
             database = catalog.databases.get(order.database)
             order.role = body.role_name or (database.owner if database else "")
             order.may_reach_host = CALLER not in request or request[CALLER].is_admin

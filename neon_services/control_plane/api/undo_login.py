@@ -1,4 +1,7 @@
-"""The login with which a job applies an undo. It has a real password, so the caller gains no right that a client lacks."""
+"""The login with which a job applies an undo or builds an index.
+
+It has a real password, so the caller gains no right that a client lacks.
+"""
 
 import time
 from dataclasses import dataclass
@@ -22,10 +25,10 @@ MARK_BYTES = 4  # the name of a trial's branch and the ID of its job end with th
 
 
 async def discard_trial(services: Services, project_id: str, parent_id: str, job_id: str) -> None:
-    """Let the branch of a trial that has failed expire now. Any other job has no such branch."""
+    """Let the branch of a trial expire now. Any other job has no such branch."""
 
     def is_trial(branch: Branch) -> bool:
-        has_mark = branch.name.startswith("undo-") and branch.name.endswith(f"-{job_id[-2 * MARK_BYTES :]}")
+        has_mark = branch.name.startswith(("undo-", "advice-")) and branch.name.endswith(f"-{job_id[-2 * MARK_BYTES :]}")
         return has_mark and branch.parent == parent_id and branch.expires_at > time.time()
 
     def expire(state: State) -> None:
@@ -33,7 +36,7 @@ async def discard_trial(services: Services, project_id: str, parent_id: str, job
             branch.expires_at = time.time()
 
     if any(map(is_trial, services.log.state.project(project_id).branches.values())):
-        await services.change(project_id, "discard the branch of a failed undo", expire)
+        await services.change(project_id, "discard the branch of a trial", expire)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,13 +73,13 @@ class UndoLogin:
                 return self.given_password
             raise
 
-    async def trial_branch(self, branches: BranchHandlers, parent_id: str, mark: str) -> str:
+    async def trial_branch(self, branches: BranchHandlers, parent_id: str, mark: str, purpose: str = "undo") -> str:
         """Create a child branch for a trial, with an endpoint like the parent's. Raises Refused."""
         await self._password(parent_id)  # a refusal leaves no branch behind
         project, wish = self.services.log.state.project(self._project_id), EndpointWish()
         if primary := project.endpoints.get(project.primary_of(parent_id) or ""):
             wish.autoscaling_limit_max_cu = primary.compute_units
-        name = f"undo-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{mark}"
+        name = f"{purpose}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{mark}"
         body = NewBranchBody(BranchWish(name, parent_id, expires_at=format_time(time.time() + _TRIAL_LIFE_S)), [wish])
         creator = self.request[CALLER].name if CALLER in self.request else ""
         return (await branches.create_branch(self._project_id, body, creator=creator))[0]

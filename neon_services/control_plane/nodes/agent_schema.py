@@ -17,6 +17,7 @@ from neon_services.protocols.collations import REPORT_BYTES_MAX, CollationReport
 from neon_services.protocols.differences import CURSOR_PATTERN
 from neon_services.protocols.follow import Report
 from neon_services.protocols.health import Problem
+from neon_services.protocols.query_history import Excerpt
 from neon_services.protocols.usage import HostUsage, LogPage, Samples
 
 _Time = Annotated[int, Meta(ge=0, lt=1 << 33)]
@@ -68,6 +69,7 @@ def _with_field(name: str, kind: Any) -> Any:
 #: The type of each route's answer, by the last part of its path.
 _ANSWERS = {
     "collations": CollationReport,
+    "excerpt": Excerpt,
     "logs": LogPage,
     "metrics": Samples,
     "schema": _with_field("sql", str),
@@ -86,6 +88,7 @@ _ANSWERS = {
 def size_max(url: str) -> int:
     """Bytes. The list of a host whose ports are all given to endpoints has two million."""
     sizes = {"schema": 128 << 20, "collations": REPORT_BYTES_MAX, "history": row_history.REPORT_BYTES_MAX + 1024}
+    sizes["excerpt"] = 64 << 20
     return sizes.get(urlsplit(url).path.rpartition("/")[2], 8 << 20)
 
 

@@ -477,10 +477,10 @@ class Computes:
         state, path = self._log.state, f"{endpoint_id}/collations?refresh={quote(refreshed, safe='')}"
         return await self._agent(state, "POST", path, state.project(project_id).endpoint(endpoint_id))
 
-    async def remove(self, state: State, endpoint_id: str, host: str) -> None:
+    async def remove(self, state: State, endpoint_id: str, host: str, *, has_moved: bool = False) -> None:
         """Stop an endpoint on a host, and delete its files there. Raises NodeError."""
         if host in state.compute_hosts:
-            url = f"{state.compute_hosts[host].url}/v1/endpoint/{endpoint_id}"
+            url = f"{state.compute_hosts[host].url}/v1/endpoint/{endpoint_id}" + "?has_moved" * has_moved
             await self._nodes.call_agent(host, "DELETE", url, timeout_s=_START_TIMEOUT_S)
 
     async def configure_host(self, state: State, host: str) -> list[str]:

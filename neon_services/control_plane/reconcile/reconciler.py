@@ -392,7 +392,7 @@ class Reconciler:
             case ConfigureEndpoint(endpoint_id):
                 await self._configure(state, project_id, project, endpoint_id)
             case RemoveEndpoint(endpoint_id, host):
-                await self._computes.remove(state, endpoint_id, host)
+                await self._computes.remove(state, endpoint_id, host, has_moved=endpoint_id in project.endpoints)
             case Detach(pageserver):
                 generation = project.generation
                 if await self._attachments.restore_objects(state, project, pageserver):  # its files may be the only copy

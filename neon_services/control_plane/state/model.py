@@ -401,6 +401,7 @@ class Project(_Part):
     history_retention_s: int = DEFAULT_RETENTION_S
     logical_replication: bool = False
     shares_passwords: bool = False  # a new branch keeps the passwords of its source, unless that is protected
+    shares_statements: bool = False  # every developer's migration check gets the statements of the default branch
     default_acts: bool = False  # the jobs and foreign servers have moved with the default branch at least once
     copy_key: str = ""  # computes encrypt the options of a copy's foreign servers with it; no client gets it
     endpoint_defaults: dict[str, Any] = {}

@@ -33,7 +33,7 @@ log_position(void)
 	neon_begin_file_message(ARCHIVE_FILE, length);
 	if (length > 0)
 		XLogRegisterData(text, length);
-	XLogFlush(neon_end_file_message());
+	XLogFlush(neon_end_message());
 }
 
 /* In the background worker of a primary.  True when it has to call neon_follow_archiver() from now on. */

@@ -25,8 +25,9 @@ extern void neon_gather_commits(void);
 extern void neon_count_commit(bool begins);
 
 /* ---- file_message.c: small files in the WAL */
+extern void neon_begin_message(const char *kind, const char *name, size_t size);
 extern void neon_begin_file_message(const char *path, size_t size);
-extern XLogRecPtr neon_end_file_message(void);
+extern XLogRecPtr neon_end_message(void);
 
 /* ---- archive.c: WAL archiving continues across computes */
 extern void neon_guard_archiver(void);

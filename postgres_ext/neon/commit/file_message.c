@@ -15,12 +15,12 @@
 static xl_logical_message message;
 static char prefix[MAXPGPATH];
 
-/* The caller then registers so many bytes of content.  With none, the file is gone. */
+/* The caller then registers so many bytes of content. */
 void
-neon_begin_file_message(const char *path, size_t size)
+neon_begin_message(const char *kind, const char *name, size_t size)
 {
 	message.dbId = InvalidOid;
-	message.prefix_size = snprintf(prefix, sizeof(prefix), "neon-file:%s", path) + 1;
+	message.prefix_size = snprintf(prefix, sizeof(prefix), "%s%s", kind, name) + 1;
 	message.message_size = size;
 	Assert(message.prefix_size <= sizeof(prefix));
 	XLogBeginInsert();
@@ -28,8 +28,15 @@ neon_begin_file_message(const char *path, size_t size)
 	XLogRegisterData(prefix, message.prefix_size);
 }
 
+/* With no content, the file is gone. */
+void
+neon_begin_file_message(const char *path, size_t size)
+{
+	neon_begin_message("neon-file:", path, size);
+}
+
 XLogRecPtr
-neon_end_file_message(void)
+neon_end_message(void)
 {
 	XLogSetRecordFlags(XLOG_MARK_UNIMPORTANT);
 	return XLogInsert(RM_LOGICALMSG_ID, XLOG_LOGICAL_MESSAGE);

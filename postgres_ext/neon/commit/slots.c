@@ -133,7 +133,7 @@ log_state(const char *slot, const SlotFile *state, const SlotSnapshot *snapshot)
 		XLogRegisterData((char *) &snapshot->lsn, sizeof(snapshot->lsn));
 		XLogRegisterData(snapshot->content, snapshot->size);
 	}
-	return neon_end_file_message();
+	return neon_end_message();
 }
 
 /* The slot gets this state.  False, with errno set, when that cannot be told to the WAL. */

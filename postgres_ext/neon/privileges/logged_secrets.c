@@ -1,6 +1,6 @@
 /*
  * logged_secrets.c
- *		The passwords in failed statements and in pg_cron's jobs stay out of the log.
+ *		The passwords in failed and slow statements and in pg_cron's jobs stay out of the log.
  *
  * Every developer of a project reads its log.  Only here are the message, the
  * statement and the context of an entry together, so only here can one tell that
@@ -10,9 +10,11 @@
 
 #include <ctype.h>
 
+#include "mb/pg_wchar.h"
 #include "tcop/tcopprot.h"
 
 #define SPACES " \t\n\r\f\v"
+#define SLOW_BYTES (8 << 10)	/* one bulk insertion must not rotate the log away */
 
 static const char *const words[] = {
 	"passw", "pasw", "identified by", "postgres://", "postgresql://", "dblink", "scram_client_key", "oauth_client_secret"
@@ -74,6 +76,35 @@ find_word(const char *text)
 	return first;
 }
 
+/* For a statement that has parsed, so that a password can only be in a literal, a comment or the options of a role. */
+size_t
+neon_length_without_password(const char *text)
+{
+	const char *end = text + strlen(text);
+
+	if (find_word(text) == NULL)
+		return end - text;
+	end = earlier(earlier(end, neon_find_credentials(text)), earlier(strstr(text, "--"), strstr(text, "/*")));
+	for (const char *at = text; at < end; at++)
+		if (*at == '\'' || (*at == '$' && !isdigit((unsigned char) at[1])))
+			return at - text;
+	return end - text;
+}
+
+/* The message of log_min_duration_statement or auto_explain has the statement, and its detail has the parameters. */
+static void
+shorten_slow_statement(ErrorData *entry)
+{
+	size_t		length = neon_length_without_password(entry->message);
+
+	if (find_word(entry->message) != NULL || find_word(entry->detail) != NULL)
+		entry->detail = NULL;
+	if (entry->message[length] != '\0' && length <= SLOW_BYTES)
+		entry->message = psprintf("%.*s [the rest may contain a password]", (int) length, entry->message);
+	else if (length > SLOW_BYTES && (entry->message[length] != '\0' || strstr(entry->message_id, "plan:") == NULL))
+		entry->message = psprintf("%.*s [truncated]", pg_mbcliplen(entry->message, length, SLOW_BYTES), entry->message);
+}
+
 /* pg_cron's launcher logs each command that it starts.  Any literal may be a secret, such as the argument of a function. */
 static void
 shorten_job_message(ErrorData *entry)
@@ -95,6 +126,8 @@ log_without_password(ErrorData *entry)
 		previous_emit_log(entry);
 	if (entry->message_id != NULL && strncmp(entry->message_id, "cron job ", strlen("cron job ")) == 0)
 		shorten_job_message(entry);
+	if (entry->hide_stmt && entry->message_id != NULL && strncmp(entry->message_id, "duration: ", strlen("duration: ")) == 0)
+		shorten_slow_statement(entry);
 	if (entry->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED && find_word(entry->detail_log) != NULL)
 		entry->detail_log = NULL;	/* it quotes the statements of all sessions, and the client's detail does not */
 	if (!entry->output_to_server || (entry->hide_stmt && entry->hide_ctx))

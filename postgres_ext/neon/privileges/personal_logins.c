@@ -13,7 +13,6 @@
 #include "miscadmin.h"
 
 static ClientAuthentication_hook_type previous_client_authentication = NULL;
-static emit_log_hook_type previous_emit_log = NULL;
 
 bool
 neon_is_personal_login(const char *role)
@@ -36,18 +35,6 @@ is_listed(const char *role)
 	return false;
 }
 
-/* The session acts as a shared role, and log_line_prefix names no user by default. */
-static void
-name_login(ErrorData *entry)
-{
-	const char *detail;
-
-	if (previous_emit_log)
-		previous_emit_log(entry);
-	detail = entry->detail_log != NULL ? entry->detail_log : entry->detail;
-	entry->detail_log = psprintf("Personal login %s.%s%s", MyProcPort->user_name, detail ? " " : "", detail ? detail : "");
-}
-
 static void
 check_personal_login(Port *port, int status)
 {
@@ -62,11 +49,6 @@ check_personal_login(Port *port, int status)
 				(errcode(ERRCODE_INVALID_PASSWORD),
 				 errmsg("password authentication failed for user \"%s\"", port->user_name),
 				 errhint("A reset, restore or refresh of the branch can end a personal login. Get a new one from the console or the API.")));
-	if (status == STATUS_OK && neon_is_personal_login(port->user_name))
-	{
-		previous_emit_log = emit_log_hook;
-		emit_log_hook = name_login;
-	}
 	if (previous_client_authentication)
 		previous_client_authentication(port, status);
 }

@@ -113,6 +113,7 @@ extern void neon_hide_secrets(void);
 
 /* ---- logged_secrets.c: the passwords in failed statements and in pg_cron's jobs stay out of the log */
 extern const char *neon_find_credentials(const char *text);
+extern size_t neon_length_without_password(const char *text);
 extern void neon_hide_logged_secrets(void);
 
 #endif							/* NEON_PRIVILEGES_H */

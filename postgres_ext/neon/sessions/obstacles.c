@@ -60,25 +60,15 @@ neon_restore_unlogged(StringInfo in)
 static bool
 has_locked_unlogged(void)
 {
-	static HTAB *locks,
-			   *relations;
 	HASH_SEQ_STATUS scan;
 	LOCALLOCK  *lock;
 	bool		found = false;
 
-	if (locks == NULL && ((locks = neon_find_table("LOCALLOCK hash")) == NULL || (relations = neon_find_table("Relcache by OID")) == NULL))
-		elog(FATAL, "could not find the server's tables of locks and relations");
-	for (hash_seq_init(&scan, locks); (lock = hash_seq_search(&scan)) != NULL;)
+	for (hash_seq_init(&scan, neon_local_locks()); (lock = hash_seq_search(&scan)) != NULL;)
 	{
-		struct
-		{
-			Oid			oid;
-			Relation	relation;
-		}		   *entry = NULL;
+		Relation	relation = lock->tag.lock.locktag_type == LOCKTAG_RELATION ? neon_cached_relation(lock->tag.lock.locktag_field2) : NULL;
 
-		if (lock->tag.lock.locktag_type == LOCKTAG_RELATION)
-			entry = hash_search(relations, &lock->tag.lock.locktag_field2, HASH_FIND, NULL);
-		found |= entry != NULL && entry->relation->rd_rel->relpersistence == RELPERSISTENCE_UNLOGGED;
+		found |= relation != NULL && relation->rd_rel->relpersistence == RELPERSISTENCE_UNLOGGED;
 	}
 	return found;
 }

@@ -87,3 +87,31 @@ neon_find_table(const char *name)
 	}
 	return label == NULL ? NULL : (HTAB *) (label - distance);
 }
+
+/* The locks that this process holds or waits for. */
+HTAB *
+neon_local_locks(void)
+{
+	static HTAB *locks = NULL;
+
+	if (locks == NULL && (locks = neon_find_table("LOCALLOCK hash")) == NULL)
+		elog(FATAL, "could not find the server's table of locks");
+	return locks;
+}
+
+/* A relation's descriptor, or NULL if it is not cached.  This reads no catalog. */
+struct RelationData *
+neon_cached_relation(Oid oid)
+{
+	static HTAB *relations = NULL;
+	struct
+	{
+		Oid			oid;
+		struct RelationData *relation;
+	}		   *entry;
+
+	if (relations == NULL && (relations = neon_find_table("Relcache by OID")) == NULL)
+		elog(FATAL, "could not find the server's table of relations");
+	entry = hash_search(relations, &oid, HASH_FIND, NULL);
+	return entry == NULL ? NULL : entry->relation;
+}

@@ -121,5 +121,7 @@ extern void neon_put_record(StringInfo out, char kind, const StringInfoData *fie
 extern void neon_put_text_record(StringInfo out, char kind, const char *text);
 extern void neon_refuse_resume(const char *reason, const char *explanation);
 extern HTAB *neon_find_table(const char *name);
+extern HTAB *neon_local_locks(void);
+extern struct RelationData *neon_cached_relation(Oid oid);
 
 #endif							/* NEON_SESSIONS_H */

@@ -156,7 +156,7 @@ def test_the_log_names_a_personal_login_and_a_reset_says_to_get_a_new_one(team):
     with pytest.raises(psycopg.errors.UndefinedTable):
         team.query("drop table none_such", uri=(uri := f"{login['uri']}&hostaddr=127.0.0.1"))
     logs = f"{team.path}/endpoints/{team.endpoint(branch)['id']}/logs"
-    wait_until(lambda: f"Personal login {login['name']}." in str(team.api("GET", logs)), "the log")
+    wait_until(lambda: f"user={login['name']} db=neondb ERROR" in str(team.api("GET", logs)), "the log")
     team.api("POST", f"{team.of(branch)}/restore", {"source_branch_id": team.main})
     with pytest.raises(psycopg.OperationalError, match="Get a new one"):
         team.query("select 1", uri=uri)

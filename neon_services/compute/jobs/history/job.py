@@ -13,13 +13,15 @@ import psycopg
 
 from neon_services.compute.jobs.copying.rows import columns_of
 from neon_services.compute.jobs.copying.rules import digests
+from neon_services.compute.jobs.history.check.advice import advise
+from neon_services.compute.jobs.history.check.check import check_migration
 from neon_services.compute.jobs.history.commits import committed, ends_in
 from neon_services.compute.jobs.history.comparison import Pages, candidates, measure, probe, require_tables
 from neon_services.compute.jobs.history.difference import Difference
 from neon_services.compute.jobs.history.listing import Files, Listing, files_of
 from neon_services.compute.jobs.history.past import Objection, Past, PastNode, Table
 from neon_services.compute.jobs.history.runs import Run, runs_of
-from neon_services.compute.jobs.history.undo.live import Live, connect
+from neon_services.compute.jobs.history.undo.live import Live, connect, live_login
 from neon_services.compute.jobs.history.undo.plan import Plan
 from neon_services.compute.jobs.history.undo.script import Script
 from neon_services.compute.jobs.history.undo.work import add_run
@@ -35,7 +37,7 @@ from neon_services.protocols.row_history import REPORT_BYTES_MAX, REPORT_FILE, C
 
 log = logging.getLogger(__name__)
 
-WAL_MAX_BYTES = 16 << 30
+WAL_MAX_BYTES, CHECKED_WAL_MAX_BYTES = 16 << 30, 128 << 30
 _SHOWN_BYTES = 4 << 20
 
 
@@ -71,12 +73,27 @@ class _Job:
             databases = await column(admin, "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2")
         return Report(columns=digests([one for name in databases for one in await columns_of(server, name)]))
 
+    def _limit_wal(self, most: int = WAL_MAX_BYTES) -> None:
+        if (size := sum(stretch.end - stretch.start for stretch in self._order.stretches)) > most:
+            raise Objection(f"the period has {size >> 30} GB of WAL, and the limit is {most >> 30}: choose a shorter one")
+
+    async def check(self) -> Report:
+        order = self._order
+        self._limit_wal(CHECKED_WAL_MAX_BYTES)
+        pasts, wal = await self._open(order.before, order.after), [(self._wal(one.timeline), one) for one in order.stretches]
+        if pasts[0].database != pasts[1].database:
+            raise Objection(f"database {order.database} has been dropped and created since: migrate a new branch in place")
+        return Report(check=await check_migration(order, pasts, wal, self._progress))
+
+    async def advise(self) -> Report:
+        order = self._order
+        assert order.question is not None and order.workload is not None
+        login = live_login(self._options.pgdata.parent, order, "advise")
+        return Report(advice=await asyncio.to_thread(advise, login, order.question, order.workload, self._progress))
+
     async def transactions(self) -> Report:
         order = self._order
-        if (size := sum(stretch.end - stretch.start for stretch in order.stretches)) > WAL_MAX_BYTES:
-            raise Objection(
-                f"the period has {size >> 30} GB of WAL, and the limit is {WAL_MAX_BYTES >> 30}: choose a shorter one"
-            )
+        self._limit_wal()
 
         async def files_at(lsn: int) -> Files:
             async with AsyncExitStack() as stack:

@@ -59,7 +59,7 @@ SELECT json_build_object('oid', c.oid::bigint, 'file', pg_relation_filenode(c.oi
     ORDER BY indisprimary DESC, indexrelid LIMIT 1), '{}'))
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'r' AND relpersistence <> 't'
 """
-_REACHES_HOST = (
+REACHES_HOST = (
     "FROM pg_roles a, pg_roles b WHERE a.rolname = %s AND pg_has_role(a.oid, b.oid, 'MEMBER')"
     " AND (b.rolsuper OR b.rolname = ANY (string_to_array(%s, ' ')))"
 )
@@ -163,7 +163,7 @@ class Past:
         async with await server.connect() as session:
             found, reaches_host = await asyncio.gather(
                 column(session, "SELECT oid FROM pg_database WHERE datname = %s", order.database),
-                exists(session, _REACHES_HOST, order.role, " ".join(HOST_ROLES)),
+                exists(session, REACHES_HOST, order.role, " ".join(HOST_ROLES)),
             )
         if not found:
             raise Objection(f"database {order.database} did not exist at that moment: choose another moment or database")

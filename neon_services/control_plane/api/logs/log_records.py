@@ -16,10 +16,14 @@ SEVERITY_NUMBERS = {"trace": 1, "debug": 5, "info": 9, "warn": 13, "error": 17, 
 _SEVERITIES = {"WARNING": "warn", "ERROR": "error", "FATAL": "fatal", "PANIC": "fatal", "CRITICAL": "fatal", "DEBUG": "debug"}
 _TIME = r"(?P<time>\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d\.\d+)"
 _FORMATS = {
-    "postgres": re.compile(rf"{_TIME} UTC \[\d+\] (?P<level>[A-Z]+):  (?P<message>.*)"),
+    "postgres": re.compile(
+        rf"{_TIME} UTC \[(?P<pid>\d+)\] (?:user=(?P<role>.{{0,63}}?) db=(?P<database>.{{0,63}}?) )?"
+        r"(?P<level>[A-Z]+):  (?P<message>.*)"
+    ),
     "pgbouncer": re.compile(rf"{_TIME} UTC \[\d+\] (?P<level>[A-Z]+) (?P<message>.*)"),
     "compute_ctl": re.compile(rf"{_TIME}Z +(?P<level>[A-Z]+|---) (?P<message>.*)"),
 }
+_ATTRIBUTES = ("pid", "role", "database")
 _SUPPLEMENTS = ("DETAIL", "HINT", "QUERY", "CONTEXT", "LOCATION", "STATEMENT")
 
 
@@ -31,14 +35,16 @@ class LogRecord(msgspec.Struct):
     service_name: Annotated[str, about("postgres, pgbouncer or compute_ctl.")]
     severity_text: Annotated[str, about("DEBUG, INFO, WARN, ERROR or FATAL.")]
     severity_number: int
-    attributes: Annotated[dict[str, str], about("Always empty.")]
+    attributes: Annotated[dict[str, str], about("Of Postgres: `pid`, and for a client's session `role` and `database`.")]
 
 
-def _parse(line: str) -> tuple[datetime, str, str, str] | None:
+def _parse(line: str) -> tuple[datetime, str, str, dict[str, str], str] | None:
     for service, pattern in _FORMATS.items():
         if found := pattern.fullmatch(line):
+            attributes = {name: value for name in _ATTRIBUTES if (value := found.groupdict().get(name))}
             try:
-                return datetime.fromisoformat(found["time"]).replace(tzinfo=UTC), service, found["level"], found["message"]
+                time = datetime.fromisoformat(found["time"]).replace(tzinfo=UTC)
+                return time, service, found["level"], attributes, found["message"]
             except ValueError:
                 return None
     return None
@@ -55,20 +61,20 @@ def records_of(endpoint_id: str, lines: Iterable[str]) -> list[LogRecord]:
 
     A line without a time in UTC gets that of the record before it, and is left out if there is none.
     """
-    entries: list[tuple[datetime, str, str, list[str]]] = []
+    entries: list[tuple[datetime, str, str, dict[str, str], list[str]]] = []
     for line in lines:
         parsed = _parse(line)
         if parsed and parsed[2] not in _SUPPLEMENTS:
-            entries.append((*parsed[:3], [parsed[3]]))
+            entries.append((*parsed[:4], [parsed[4]]))
         elif entries and parsed:
-            entries[-1][3].append(f"{parsed[2]}:  {parsed[3]}")
+            entries[-1][4].append(f"{parsed[2]}:  {parsed[4]}")
         elif entries and line.startswith(("\t", " ")):
-            entries[-1][3].append(line.removeprefix("\t"))
+            entries[-1][4].append(line.removeprefix("\t"))
         elif entries:
-            entries.append((entries[-1][0], entries[-1][1], "INFO", [line]))
+            entries.append((entries[-1][0], entries[-1][1], "INFO", {}, [line]))
     records = []
-    for time, service, level, parts in entries:
+    for time, service, level, attributes, parts in entries:
         severity = _SEVERITIES.get(level, "info")
-        number = SEVERITY_NUMBERS[severity]
-        records.append(LogRecord(time, "\n".join(parts), "pg_endpoint", endpoint_id, service, severity.upper(), number, {}))
+        message, number = "\n".join(parts), SEVERITY_NUMBERS[severity]
+        records.append(LogRecord(time, message, "pg_endpoint", endpoint_id, service, severity.upper(), number, attributes))
     return records

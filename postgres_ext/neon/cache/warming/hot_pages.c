@@ -124,7 +124,7 @@ neon_log_hot_pages(void)
 	{
 		neon_begin_file_message(NEON_HOT_FILE, size);
 		XLogRegisterData((char *) runs, size);
-		XLogFlush(neon_end_file_message());
+		XLogFlush(neon_end_message());
 		ereport(LOG, (errmsg("listed %zu runs of hot pages", size / sizeof(*runs))));
 	}
 	(void) unlink(REQUEST_FILE);

@@ -35,16 +35,21 @@ _KEEP_SKIPPED = """DELETE FROM undo_skipped WHERE (t, n) IN (SELECT t, n FROM un
 WITH moved AS (DELETE FROM undo_plan WHERE action = 'skip' RETURNING *) INSERT INTO undo_skipped TABLE moved"""
 
 
+def live_login(directory: Path, order: Order, application: str) -> str:
+    """Return the connection string of the live primary, whose socket the agent has put into the job's directory."""
+    assert order.live is not None
+    where = {"host": str(directory), "port": str(LIVE_PORT), "dbname": order.database, "user": order.role}
+    return psycopg.conninfo.make_conninfo("", **where, password=order.live.password, application_name=application)
+
+
 async def connect(directory: Path, order: Order, stack: AsyncExitStack) -> Past:
     """Connect to the live primary in an open transaction, which keeps the endpoint from being suspended.
 
     Raises Objection.
     """
-    assert order.live is not None
-    where = {"host": str(directory), "port": str(LIVE_PORT), "dbname": order.database, "user": order.role}
     try:
         session = await Session.connect(
-            psycopg.conninfo.make_conninfo("", **where, password=order.live.password, application_name="undo"),
+            live_login(directory, order, "undo"),
             client_encoding="utf8",
             options="-c statement_timeout=0 -c neon.event_triggers=off",
             autocommit=True,

@@ -1,0 +1,1 @@
+"""The migration check, and index advice."""

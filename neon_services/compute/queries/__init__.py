@@ -1,0 +1,1 @@
+"""The history of queries, waits and locks, as a compute records it."""

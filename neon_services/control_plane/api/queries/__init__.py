@@ -1,0 +1,1 @@
+"""The routes of the query history, of the migration check and of index advice."""
