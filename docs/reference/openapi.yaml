@@ -1120,6 +1120,165 @@ paths:
         '403': {$ref: '#/components/responses/403'}
         '404': {$ref: '#/components/responses/404'}
         default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/history/activity:
+    get:
+      tags: [Branches]
+      summary: Show what was busy in a period, what it waited for, and who blocked whom
+      operationId: get_projects_project_id_branches_branch_id_history_activity
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: since
+        in: query
+        required: false
+        schema: {format: date-time, description: Defaults to an hour before the end., type: string}
+      - name: until
+        in: query
+        required: false
+        schema: {format: date-time, description: Defaults to now., type: string}
+      - name: endpoint_id
+        in: query
+        required: false
+        schema: {description: Defaults to the branch's primary., type: string}
+      - name: limit
+        in: query
+        required: false
+        schema: {description: 'Of each list, from 1 to 1000. Defaults to 20.', type: integer}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Activity'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/history/queries:
+    get:
+      tags: [Branches]
+      summary: List the statements of a period, with their figures in the period before
+      operationId: get_projects_project_id_branches_branch_id_history_queries
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: since
+        in: query
+        required: false
+        schema: {format: date-time, description: Defaults to an hour before the end., type: string}
+      - name: until
+        in: query
+        required: false
+        schema: {format: date-time, description: Defaults to now., type: string}
+      - name: endpoint_id
+        in: query
+        required: false
+        schema: {description: Defaults to the branch's primary., type: string}
+      - name: limit
+        in: query
+        required: false
+        schema: {description: 'Of each list, from 1 to 1000. Defaults to 20.', type: integer}
+      - name: sort
+        in: query
+        required: false
+        schema:
+          description: '`slower`: by the time lost against the period before.'
+          enum: [calls, mean, slower, total]
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Queries'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/history/check:
+    post:
+      tags: [Branches]
+      summary: Check what the migration on a branch would do to production
+      operationId: post_projects_project_id_branches_branch_id_history_check
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: false
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/CheckBody'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Status'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        '501': {$ref: '#/components/responses/501'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/history/advise:
+    post:
+      tags: [Branches]
+      summary: Build indexes for a statement on a trial branch, and report their effect
+      operationId: post_projects_project_id_branches_branch_id_history_advise
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/AdviceBody'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Status'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '412': {$ref: '#/components/responses/412'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        '501': {$ref: '#/components/responses/501'}
+        default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/branch_anonymized:
     post:
       tags: [Branches]
@@ -3178,6 +3337,8 @@ components:
         quota: {description: Only an admin changes it. Absent fields keep their values., $ref: '#/components/schemas/Quota', type: object}
         share_passwords_with_branches: {description: 'New branches keep the passwords of an unprotected source, and so can open it.
             Neon has no such field.', type: boolean}
+        share_statements_with_branches: {description: The migration check of any branch may show the default branch's statements.
+            Neon has no such field., type: boolean}
     AllowedIps:
       type: object
       properties:
@@ -4088,7 +4249,7 @@ components:
         severity_text: {description: 'DEBUG, INFO, WARN, ERROR or FATAL.', type: string}
         severity_number: {type: integer}
         attributes:
-          description: Always empty.
+          description: 'Of Postgres: `pid`, and for a client''s session `role` and `database`.'
           type: object
           additionalProperties: {type: string}
       required: [timestamp, message, source, entity_id, service_name, severity_text, severity_number, attributes]
@@ -4222,6 +4383,16 @@ components:
           - {type: string}
           - {type: 'null'}
           default: null
+        check:
+          anyOf:
+          - {$ref: '#/components/schemas/Check'}
+          - {type: 'null'}
+          default: null
+        advice:
+          anyOf:
+          - {$ref: '#/components/schemas/Advice'}
+          - {type: 'null'}
+          default: null
         columns:
           description: Internal.
           anyOf:
@@ -4329,6 +4500,133 @@ components:
           items: {type: string}
           default: []
       required: [table, reason, row]
+    Check:
+      type: object
+      properties:
+        verdict:
+          enum: [fail, incomplete, pass]
+        findings:
+          description: Worst first.
+          type: array
+          items: {$ref: '#/components/schemas/Finding'}
+        transactions:
+          description: Those with strong locks or large writes, worst first.
+          type: array
+          items: {$ref: '#/components/schemas/CheckedTransaction'}
+        statements: {description: 'Recorded ones, without those that name no table by their kind, such as COMMIT.', type: integer}
+        checked_statements: {type: integer}
+        checked_calls:
+          description: Their share of the calls, from 0 to 1. Null without a recorded call.
+          anyOf:
+          - {type: number}
+          - {type: 'null'}
+        text: {description: 'The findings up to the limit, for a terminal.', type: string, default: ''}
+        markdown: {description: 'The same, for a pull request.', type: string, default: ''}
+      required: [verdict, findings, transactions, statements, checked_statements, checked_calls]
+    Finding:
+      type: object
+      properties:
+        level:
+          enum: [fail, incomplete, note, warn]
+        kind:
+          enum: [backfill, error, lock, plan, types, unchecked]
+        statement: {description: Without its literals. Empty if the finding is about no single statement., type: string}
+        details:
+          type: array
+          items: {type: string}
+      required: [level, kind, statement, details]
+    CheckedTransaction:
+      type: object
+      properties:
+        level:
+          enum: [fail, incomplete, note, warn]
+        xid: {description: 0 if it wrote nothing., type: integer}
+        committed_at: {type: string}
+        seconds:
+          description: Its duration. Null for one that took under a second and no strong lock.
+          anyOf:
+          - {type: number}
+          - {type: 'null'}
+        locked_seconds: {description: From its first lock that blocks writers to its end., type: number}
+        tables:
+          type: array
+          items: {$ref: '#/components/schemas/TouchedTable'}
+        blocked:
+          description: The IDs of the recorded statements that would wait for it, most calls first.
+          type: array
+          items: {type: string}
+      required: [level, xid, committed_at, seconds, locked_seconds, tables, blocked]
+    TouchedTable:
+      type: object
+      properties:
+        table: {description: 'Its name before the migration. For a lock on an index, the index''s name.', type: string}
+        size_bytes: {description: 'Before the migration, with TOAST and without indexes.', type: integer}
+        lock:
+          description: The strongest, such as ACCESS EXCLUSIVE. Null for those that block no writer.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        rewritten: {type: boolean, default: false}
+        scanned: {description: While the transaction held such a lock on this or another table., type: boolean, default: false}
+        rows_written: {type: integer, default: 0}
+      required: [table, size_bytes]
+    Advice:
+      type: object
+      properties:
+        candidates:
+          description: Best first.
+          type: array
+          items: {$ref: '#/components/schemas/Candidate'}
+        text: {description: 'The same, for a terminal.', type: string}
+      required: [candidates, text]
+    Candidate:
+      type: object
+      properties:
+        sql: {type: string}
+        is_advised: {type: boolean}
+        summary: {description: The result in a few sentences., type: string}
+        is_used: {description: The statement's plan uses the index., type: boolean, default: false}
+        size_bytes:
+          anyOf:
+          - {type: integer}
+          - {type: 'null'}
+          default: null
+        cost_before:
+          anyOf:
+          - {type: number}
+          - {type: 'null'}
+          default: null
+        cost_after:
+          anyOf:
+          - {type: number}
+          - {type: 'null'}
+          default: null
+        pages_before:
+          description: Null without values, because the statement is then only planned.
+          anyOf:
+          - {type: integer}
+          - {type: 'null'}
+          default: null
+        pages_after:
+          anyOf:
+          - {type: integer}
+          - {type: 'null'}
+          default: null
+        worse:
+          description: Recorded statements whose plans became worse.
+          type: array
+          items: {$ref: '#/components/schemas/Statement'}
+          default: []
+      required: [sql, is_advised, summary]
+    Statement:
+      type: object
+      properties:
+        id: {type: string, pattern: '^[0-9a-f]{12}$'}
+        database: {type: string, maxLength: 128}
+        role: {type: string, maxLength: 128}
+        text: {description: Empty for a superuser's statement., type: string, maxLength: 32768}
+      required: [id, database, role, text]
     TransactionBody:
       type: object
       properties:
@@ -4469,6 +4767,201 @@ components:
           - {type: string}
           - {type: 'null'}
           default: null
+      additionalProperties: false
+    Activity:
+      type: object
+      properties:
+        since: {type: string}
+        until: {type: string}
+        endpoint_id: {type: string}
+        gaps:
+          description: Nothing is known of these times.
+          type: array
+          items: {$ref: '#/components/schemas/TimeRange'}
+        notes:
+          description: What was left out, and why.
+          type: array
+          items: {type: string}
+        suspended:
+          type: array
+          items: {$ref: '#/components/schemas/TimeRange'}
+        step_seconds: {type: integer}
+        points:
+          description: Oldest first. A step without a busy backend has none.
+          type: array
+          items: {$ref: '#/components/schemas/WaitPoint'}
+        busiest:
+          type: array
+          items: {$ref: '#/components/schemas/Busy'}
+        pile_ups:
+          description: Those in which sessions waited longest come first.
+          type: array
+          items: {$ref: '#/components/schemas/PileUp'}
+      required: [since, until, endpoint_id, gaps, notes, suspended, step_seconds, points, busiest, pile_ups]
+    TimeRange:
+      type: object
+      properties:
+        since: {type: string}
+        until: {type: string}
+      required: [since, until]
+    WaitPoint:
+      type: object
+      properties:
+        time: {description: The beginning of the step., type: string}
+        waits:
+          description: The mean number of busy backends by wait, over the seconds that are no gap.
+          type: object
+          additionalProperties: {type: number}
+      required: [time, waits]
+    Busy:
+      type: object
+      properties:
+        backends: {description: 'The mean number, over the seconds of the period that are no gap.', type: number}
+        seconds: {description: Summed over those backends., type: integer}
+        wait: {description: 'CPU, or Postgres''s TYPE:EVENT.', type: string}
+        statement: {$ref: '#/components/schemas/Statement'}
+      required: [backends, seconds, wait, statement]
+    PileUp:
+      type: object
+      properties:
+        since: {type: string}
+        until: {type: string}
+        sessions:
+          type: array
+          items: {$ref: '#/components/schemas/LockingSession'}
+      required: [since, until, sessions]
+    LockingSession:
+      type: object
+      properties:
+        depth: {description: 0 for the first blocker. Any other session waits for the last one before it of less depth., type: integer}
+        count: {description: The most sessions that ran this statement and waited at one time., type: integer}
+        pid:
+          description: Null for a prepared transaction, and for sessions that block no other.
+          anyOf:
+          - {type: integer}
+          - {type: 'null'}
+        application: {type: string}
+        state: {description: 'As in pg_stat_activity, or `prepared transaction`, or `waiting for` a row or a lock mode.', type: string}
+        statement: {description: 'For an idle transaction, its last statement.', $ref: '#/components/schemas/Statement'}
+      required: [depth, count, pid, application, state, statement]
+    Queries:
+      type: object
+      properties:
+        since: {type: string}
+        until: {type: string}
+        endpoint_id: {type: string}
+        gaps:
+          description: Nothing is known of these times.
+          type: array
+          items: {$ref: '#/components/schemas/TimeRange'}
+        notes:
+          description: What was left out, and why.
+          type: array
+          items: {type: string}
+        queries:
+          type: array
+          items: {$ref: '#/components/schemas/Query'}
+      required: [since, until, endpoint_id, gaps, notes, queries]
+    Query:
+      type: object
+      properties:
+        calls: {type: integer}
+        total_ms: {description: 'Of execution. A wait for a table''s lock usually precedes that: see the activity.', type: number}
+        mean_ms: {type: number}
+        rows: {type: integer}
+        pages: {description: 'Accesses to shared buffers, whether hits or misses.', type: integer}
+        statement: {$ref: '#/components/schemas/Statement'}
+        previous:
+          description: In the period of the same length before. Null without a call.
+          anyOf:
+          - {$ref: '#/components/schemas/Figures'}
+          - {type: 'null'}
+      required: [calls, total_ms, mean_ms, rows, pages, statement, previous]
+    Figures:
+      type: object
+      properties:
+        calls: {type: integer}
+        total_ms: {description: 'Of execution. A wait for a table''s lock usually precedes that: see the activity.', type: number}
+        mean_ms: {type: number}
+        rows: {type: integer}
+        pages: {description: 'Accesses to shared buffers, whether hits or misses.', type: integer}
+      required: [calls, total_ms, mean_ms, rows, pages]
+    CheckBody:
+      type: object
+      properties:
+        database_name:
+          description: Defaults to the branch's first.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        role_name:
+          description: Plans the statements of roles that cannot. Defaults to the database's owner.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        statements_of:
+          description: The ID or name of a branch. Defaults to the default branch.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        statements_since:
+          description: A statement that last ran before only warns. Defaults to a week ago.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        locks_only: {description: Check no statements., type: boolean, default: false}
+        since:
+          description: A time or an LSN. Defaults to the branch's creation or last reset.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        until:
+          description: Likewise. Defaults to now.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        limit: {description: Of the findings in the text and the Markdown., type: integer, minimum: 1, maximum: 10000, default: 20}
+      additionalProperties: false
+    AdviceBody:
+      type: object
+      properties:
+        database_name:
+          description: Defaults to the branch's first.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        statement: {description: 'The ID of a recorded statement, the beginning of one, or SQL.', type: string, maxLength: 32768,
+          minLength: 1}
+        values:
+          description: One for each parameter. With them the statement is run.
+          anyOf:
+          - type: array
+            items:
+              anyOf:
+              - {type: string}
+              - {type: 'null'}
+          - {type: 'null'}
+          default: null
+        role_name:
+          description: The owner of the tables. Defaults to the database's owner.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        password:
+          description: Of the role, if the API does not reveal it.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+      required: [statement]
       additionalProperties: false
     MaskedBranchBody:
       type: object

@@ -97,12 +97,14 @@ class Question(Struct):
     step_s: Annotated[int, Meta(ge=1)] = SLICE_S
     database: str = ""
     ids: list[_Id] = []
+    prefix: str = ""  #: "recorded" also has the statements whose IDs begin so, even if only samples have seen them
 
 
 class Excerpt(Struct):
     """An agent's part of a period. Each kind of question fills only the fields that it needs."""
 
     runs: list[Run] = []
+    recording_since: int = 0  #: from then on, the host has recorded every run
     covered: list[Span] = []  #: by samples, or by readings
     series: list[tuple[int, str, int]] = []  #: the step, the wait, and the number of samples
     waits: list[tuple[str, str, int]] = []  #: the wait, the statement, and the number of samples
@@ -116,12 +118,12 @@ class Excerpt(Struct):
 # -- the public API
 
 
-class Period(Struct):
+class TimeRange(Struct):
     since: datetime
     until: datetime
 
 
-class Point(Struct):
+class WaitPoint(Struct):
     time: Annotated[datetime, about("The beginning of the step.")]
     waits: Annotated[dict[str, float], about("The mean number of busy backends by wait, over the seconds that are no gap.")]
 
@@ -133,29 +135,29 @@ class Busy(Struct):
     statement: Statement
 
 
-class Session(Struct):
+class LockingSession(Struct):
     depth: Annotated[int, about("0 for the first blocker. Any other session waits for the last one before it of less depth.")]
     count: Annotated[int, about("The most sessions that ran this statement and waited at one time.")]
     pid: Annotated[int | None, about("Null for a prepared transaction, and for sessions that block no other.")]
     application: str
-    state: Annotated[str, about("As in pg_stat_activity, or `prepared transaction`, or `waiting for` and a lock mode.")]
+    state: Annotated[str, about("As in pg_stat_activity, or `prepared transaction`, or `waiting for` a row or a lock mode.")]
     statement: Annotated[Statement, about("For an idle transaction, its last statement.")]
 
 
-class PileUp(Period):
-    sessions: list[Session]
+class PileUp(TimeRange):
+    sessions: list[LockingSession]
 
 
-class History(Period):
+class History(TimeRange):
     endpoint_id: str
-    gaps: Annotated[list[Period], about("Nothing is known of these times.")]
+    gaps: Annotated[list[TimeRange], about("Nothing is known of these times.")]
     notes: Annotated[list[str], about("What was left out, and why.")]
 
 
 class Activity(History):
-    suspended: list[Period]
+    suspended: list[TimeRange]
     step_seconds: int
-    points: Annotated[list[Point], about("Oldest first. A step without a busy backend has none.")]
+    points: Annotated[list[WaitPoint], about("Oldest first. A step without a busy backend has none.")]
     busiest: list[Busy]
     pile_ups: Annotated[list[PileUp], about("Those in which sessions waited longest come first.")]
 

@@ -32,6 +32,7 @@ _RUN = {
     "site_loss --mirror": "--times 2",
     "backup": "--scale 10 --interval 10",
     "row_history": "--gigabytes 1 4",
+    "query_history": "",
     "undo": "",
     "undo --millions 10": "--ways apply",
     "cutover": "--scale 20",

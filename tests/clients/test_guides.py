@@ -74,10 +74,15 @@ def test_django(project, shell, application):
 
 def test_a_branch_for_each_pull_request(project, shell):
     project.sql("create table orders as select 4711 as id")
+    project.sql("select id from orders")
     project.protect()
     staging = copy(project, [rule("orders.id", masking_value="1")], name="staging")
     names = {"PROJECT": project.id, "STAGING": staging}
     key = json.loads(shell.run(documented("""neonctl api /api_keys -X POST -d '{"key_name": "ci",""", names)))["key"]
+    shell.run(documented("neonctl api /projects/PROJECT -X PATCH -d", {"PROJECT": project.id}))
+    (gh := shell.directory / "stand-in").write_text('#!/bin/sh\necho "$@" > comment; cat check.md >> comment')
+    gh.chmod(0o755)
+    shell.install("gh", gh)
     jobs = yaml.safe_load(example_files("guides/pull-requests.md")[".github/workflows/database.yml"])["jobs"]
     shell.environment |= {"NEON_API_KEY": key, "BRANCH": "pr-7", "GITHUB_STEP_SUMMARY": "summary"}
     (shell.directory / "migrate-and-test").write_text('#!/bin/sh\npsql "$DATABASE_URL" -c "alter table orders add note text"')
@@ -90,6 +95,10 @@ def test_a_branch_for_each_pull_request(project, shell):
         assert datetime.fromisoformat(branch["expires_at"]).timestamp() > begun + 7 * 86400 - 30
         assert project.password(branch=branch["id"]) not in said
     assert "+    note text" in (shell.directory / "summary").read_text()
+    assert "--edit-last --create-if-none\n### The migration check passes" in (shell.directory / "comment").read_text()
+    (shell.directory / "migrate-and-test").write_text('#!/bin/sh\npsql "$DATABASE_URL" -c "alter table orders rename id to n"')
+    shell.run("set -e\n" + jobs["test"]["steps"][-1]["run"], status=3)
+    assert 'column "id" does not exist' in (shell.directory / "comment").read_text()
     shell.run(f"neonctl connection-string {project.main}", status=1)
     shell.run(jobs["clean-up"]["steps"][0]["run"])
     assert sorted(project.branches()) == ["main", "staging"]

@@ -26,8 +26,9 @@ WHERE pid = ANY (%s::int[]) OR wait_event_type = 'Lock'
 """
 # pg_blocking_pids() locks the whole lock table. The blockers of a queue's first waiter block the later ones of its mode too.
 _QUEUES = """
-SELECT mode, pids, pg_blocking_pids(pids[1]) FROM (
-  SELECT mode, array_agg(pid ORDER BY waitstart) AS pids FROM pg_locks WHERE NOT granted
+SELECT CASE WHEN locktype IN ('tuple', 'transactionid') THEN 'a row' WHEN locktype = 'advisory' THEN 'an advisory lock'
+  WHEN locktype = 'virtualxid' THEN 'the end of a transaction' ELSE mode END, pids, pg_blocking_pids(pids[1]) FROM (
+  SELECT mode, locktype, array_agg(pid ORDER BY waitstart) AS pids FROM pg_locks WHERE NOT granted
   GROUP BY mode, locktype, database, relation, page, tuple, virtualxid, transactionid::text, classid, objid, objsubid
   HAVING min(waitstart) < clock_timestamp() - interval '200 ms'
   ORDER BY mode = 'AccessExclusiveLock' DESC, count(*) DESC, min(waitstart) LIMIT 20) queues
@@ -49,11 +50,25 @@ class _Backend(NamedTuple):
     has_waited: bool | None = None  #: long enough for its blockers to matter
 
 
+_Queue = tuple[str, list[int], list[int]]  # what is waited for, the waiters, and their blockers
 _PREPARED = _Backend(0, state="prepared transaction")
 
 
 async def _backends(session: Session, also: list[int]) -> dict[int, _Backend]:
     return {row[0]: _Backend(*row) for row in await (await session.execute(_BACKENDS, [also])).fetchall()}
+
+
+def nearest_blockers(queues: list[_Queue]) -> list[_Queue]:
+    """Leave out each blocker for which another blocker waits already, so that a queue becomes a chain."""
+    waits_for = {pid: set(blockers) for _, waiters, blockers in queues for pid in waiters}
+
+    def nearest(blockers: set[int]) -> list[int]:
+        further, step = set[int](), blockers
+        while step := set().union(*(waits_for.get(pid, ()) for pid in step)) - further:
+            further |= step
+        return sorted(blockers - further or blockers)  # in a deadlock, each waits for all
+
+    return [(mode, waiters, nearest(set(blockers))) for mode, waiters, blockers in queues]
 
 
 class Samples:
@@ -80,7 +95,7 @@ class Samples:
         self._waits.update((second - second % SLICE_S, one.wait, self._name(one)) for one in backends.values())
         self.cover(second, second + 1)
         if any(one.has_waited for one in backends.values()):
-            queues = await (await session.execute(_QUEUES)).fetchall()
+            queues = nearest_blockers(await (await session.execute(_QUEUES)).fetchall())
             blockers = [pid for _, _, pids in queues for pid in pids]
             self._add_blocks(second, queues, await _backends(session, blockers) | {0: _PREPARED})
 
@@ -93,7 +108,7 @@ class Samples:
             self._statements[own_id] = msgspec.structs.replace(statement, id=own_id)
         return own_id
 
-    def _add_blocks(self, second: int, queues: list[tuple[str, list[int], list[int]]], backends: dict[int, _Backend]) -> None:
+    def _add_blocks(self, second: int, queues: list[_Queue], backends: dict[int, _Backend]) -> None:
         blockers = {pid for _, _, pids in queues for pid in pids}
         waiters = {pid: self._name(backends[pid]) for _, pids, _ in queues for pid in pids if pid in backends}
         counts = Counter[tuple[Any, ...]]()

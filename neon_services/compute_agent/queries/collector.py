@@ -39,6 +39,9 @@ class QueryHistory:
         self._directory = directory
         self._writer = ThreadPoolExecutor(1, "query history")
         self._runs: dict[str, Run] = {}  # as they are stored
+        self._unsaved: dict[str, dict[int, Run]] = {}  # or a run on a full disk would later pass for a suspension
+        self._marker = directory.with_suffix(".since")
+        self._change("", lambda _: self._marker.exists() or self._marker.touch())
         self._tidied_at = time.monotonic() - _TIDY_S
 
     async def collect(self, endpoint_id: str, compute: Compute, wanted: Wanted, occasion: Occasion) -> None:
@@ -51,7 +54,8 @@ class QueryHistory:
             if compute.serves:
                 content = await compute.records(_TIMEOUTS_S[occasion], up_to_now=occasion != "periodic")
         except ComputeFailed as error:
-            log.info("%s: its query history may get a gap: %s", endpoint_id, error)
+            level = logging.DEBUG if occasion == "periodic" else logging.INFO  # a compute of an older release has no records
+            log.log(level, "%s: its query history may get a gap: %s", endpoint_id, error)
         if occasion == "last" or not compute.serves:
             run.end = max(run.start, asked_at)
         if content != _NOTHING or run != self._runs.get(endpoint_id):
@@ -64,10 +68,12 @@ class QueryHistory:
         except (msgspec.DecodeError, UnicodeError) as error:
             log.warning("%s: its query history gets a gap, because its records are invalid: %s", path.name, error)
             records = Records()
+        (runs := self._unsaved.setdefault(path.name, {}))[run.start] = run
         self._directory.mkdir(mode=0o700, exist_ok=True)
         with store.opened(path) as opened:
-            store.add(opened, run, records, int(time.time()))
+            store.add(opened, runs.values(), records, int(time.time()))
             store.shrink(opened, ENDPOINT_BYTES, int(time.time()))
+        del self._unsaved[path.name]
 
     def end_run(self, endpoint_id: str) -> None:
         """Note that the endpoint does not run. After a crash of the host, the time until now becomes a gap."""
@@ -91,24 +97,27 @@ class QueryHistory:
             log.warning("%s: its query history gets a gap: %r", path.name, error)
             self._runs.pop(path.name, None)
             if getattr(error, "sqlite_errorcode", None) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-                self._try(path, _remove)
+                self._try(path, lambda corrupt: (self._marker.touch(), _remove(corrupt)))
 
     async def settle(self) -> None:
         """Wait for the changes that were asked for."""
         await asyncio.wrap_future(self._writer.submit(int))
 
     async def delete(self, endpoint_id: str) -> None:
-        self._change(endpoint_id, _remove)
+        self._change(endpoint_id, lambda path: (self._unsaved.pop(endpoint_id, None), _remove(path)))
         await self.settle()
 
     async def excerpt(self, endpoint_id: str, question: Question) -> bytes:
         """Return an ``Excerpt`` as JSON. Raises ApiError."""
 
         def read(path: Path) -> bytes:
-            if not path.exists():
-                return msgspec.json.encode(Excerpt())
-            with store.opened(path) as opened:
-                return msgspec.json.encode(excerpts.answer(opened, question))
+            found = Excerpt()
+            if path.exists():
+                with store.opened(path) as opened:
+                    found = excerpts.answer(opened, question)
+            found.runs += list(self._unsaved.get(endpoint_id, {}).values())
+            found.recording_since = int(self._marker.stat().st_mtime if self._marker.exists() else time.time())
+            return msgspec.json.encode(found)
 
         await self.settle()
         try:

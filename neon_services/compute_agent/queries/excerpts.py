@@ -26,7 +26,8 @@ _COUNTERS = f"""SELECT printf('%012x', statement), {_SUMS} FROM counters WHERE e
 AND (:database = '' OR (SELECT database FROM statements WHERE id = statement) = :database)
 GROUP BY statement ORDER BY 3 DESC LIMIT :limit"""
 _RECORDED = """SELECT printf('%012x', id), database, role, text, called FROM statements
-WHERE called AND database = :database ORDER BY called DESC LIMIT :limit"""
+WHERE database = :database AND (called OR (:prefix <> '' AND instr(printf('%012x', id), :prefix) = 1))
+ORDER BY called DESC LIMIT :limit"""
 _TEXTS = "SELECT printf('%012x', id), database, role, text, called FROM statements WHERE id IN (SELECT value FROM json_each(?))"
 
 

@@ -5,7 +5,7 @@ Invariant: samples are deleted together with the record that their time was samp
 
 import contextlib
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -51,9 +51,9 @@ def opened(path: Path) -> Iterator[sqlite3.Connection]:
             yield store
 
 
-def add(store: sqlite3.Connection, run: Run, records: Records, now: int) -> None:
-    """Add a run of the endpoint, and what it has recorded."""
-    store.execute("INSERT INTO runs VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET end = excluded.end", astuple(run))
+def add(store: sqlite3.Connection, runs: Iterable[Run], records: Records, now: int) -> None:
+    """Add runs of the endpoint, and what it has recorded."""
+    store.executemany("INSERT INTO runs VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET end = excluded.end", map(astuple, runs))
     for start, end in records.sampled:
         if not store.execute(_EXTEND, {"start": start, "end": end}).rowcount:
             store.execute("INSERT INTO sampled VALUES (?, ?) ON CONFLICT DO NOTHING", (start, end))

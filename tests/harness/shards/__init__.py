@@ -124,12 +124,16 @@ _FOLLOWING = "pytest -q " + " ".join(
     f"tests/integration/follow/test_{name}.py" for name in ("regression", "logical_regression", "equality")
 )
 _PREFETCH = "tests/integration/compute/test_prefetch.py tests/integration/compute/test_round_trips.py"
-_SESSIONS_AND_ROWS = " ".join(
-    f"tests/integration/{name}.py"
-    for name in ("sessions/test_state", "sessions/test_protocol", "sessions/test_pools", "rows/test_history")
+_SESSIONS_AND_ROWS = (
+    " ".join(
+        f"tests/integration/{name}.py"
+        for name in ("sessions/test_state", "sessions/test_protocol", "sessions/test_pools", "rows/test_history")
+    )
+    + " tests/integration/queries"
 )
 _SMOKE_FILES = "$(grep -rl --include=*.py mark.smoke tests/integration)"
 _APPLICATIONS = "tests.oracles.applications pytest -q tests/oracles/applications"
+_EXPLANATIONS = "tests.oracles.explanations pytest -q tests/oracles/explanations"
 _EXTENSIONS = "python -m tests.oracles.extensions pytest -q"
 _EXTENSIONS_SUITES = "tests/oracles/extensions/test_suites.py"
 _LOGICAL = "busy_source logical logical_regression providers"
@@ -208,6 +212,7 @@ SHARDS = {
     ),
     "control-plane": Shard(
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/ pytest_plugin/"
+        " developer/"
         f" {_COMMON} tests/unit/control_plane/ tests/unit/reference/ tests/integration/rows/ tests/oracles/differential/undo/",
         [
             *_split("api"),
@@ -218,12 +223,17 @@ SHARDS = {
             _slow_units("control-plane", "control_plane reference"),
         ],
     ),
+    "queries": Shard(
+        "*/queries/ compute/jobs/history/ */ddl_trace.c */statements.c */logged_secrets.c control_plane/api/logs/ developer/"
+        " protocols/query_history.py protocols/migration_check.py docs/use/why-slow.md tests/oracles/explanations/",
+        [*_split("queries"), Part("explanations", f"python -m {_EXPLANATIONS}")],
+    ),
     "clients": Shard(
         "control_plane/api/ control_plane/console/ proxy/https/ docs/guides/ tests/clients/",
         _split("published-clients", "tests/clients", "python -m tests.clients pytest -q"),
     ),
     "manual": Shard(
-        "admin/ local/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
+        "admin/ developer/ local/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
         " tools/ tests/integration/operator/ tests/harness/manual/ tests/benchmarks/ tests/unit/test_"
         " tests/harness/flaky/ tests/container/ Dockerfile .dockerignore compose.yaml .python-version",
         [
@@ -384,7 +394,7 @@ MAKE_TEST = Part("make-test", f"{_MAKE} test")
 _IN_GATE = (
     "suites-evicting history aging differential-seeds differential-logical fuzzers schedules-quick"
     " browser-quick safekeeper-quick compute-quick endpoints-quick sessions-quick api-quick published-clients-quick"
-    " operator-quick follow-quick major-upgrade-quick prefetch rows backup pageserver"
+    " operator-quick follow-quick major-upgrade-quick prefetch rows queries-quick backup pageserver"
     " safekeeper-units pageserver-units proxy-units control-plane-units release-units ansible-units recovery partitions"
     " debian-python suites-15 quick-16 quick-18 cassert-quick story-three-servers story-from-0.7.0 story-recover story-sessions"
 )

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.harness.waiting import wait_until
-from tests.support.query_history import read
+from tests.support.query_history import read, waiting
 from tests.support.row_history import ask
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -64,6 +64,15 @@ def test_it_measures_a_recorded_statement_and_changes_nothing(shop):
 def test_only_an_index_that_halves_the_work_is_advised(shop, statement, expected):
     advised = [one["sql"] for one in advice(shop, statement)["candidates"] if one["is_advised"]]
     assert advised[:1] == [f"CREATE INDEX {expected};"] * bool(expected)
+
+
+def test_it_takes_the_id_of_a_statement_that_has_only_waited(shop):
+    with shop.connect() as blocker:
+        blocker.execute("begin; lock items")
+        with waiting(shop, "select * from items where sku = 'A-7'"):
+            busy = wait_until(lambda: [one for one in read(shop, "activity")["busiest"] if "Lock" in one["wait"]], "a sample")
+            blocker.execute("commit")
+    assert advice(shop, busy[0]["statement"]["id"][:6])["candidates"][0]["is_advised"]
 
 
 def test_bad_input_gets_one_clear_error_and_leaves_no_branch(shop):

@@ -152,6 +152,13 @@ def test_a_new_required_column_fails_the_insertions_unless_something_fills_it(sh
     assert (levels(), levels(without), levels(without, trigger)) == ([], ["fail"], ["warn"])
 
 
+def test_the_queries_of_a_deferred_foreign_key_are_blocked_but_never_broken(shop):
+    shop.sql("create table carts (item int references items deferrable initially deferred)", "insert into carts values (1)")
+    result = check(shop, "alter table items rename id to number")
+    assert sorted(one[1].split()[0] for one in findings(result, "fail")) == ["select", "update"]  # and not the key's SELECT
+    assert "likewise 1 other statement" in result["text"] and "blocks 4 statements" in result["text"]
+
+
 def test_a_backfill_warns_and_an_empty_migration_does_not(shop):
     result = check(shop, "update items set price = 0")
     ((_, _, wrote, _),) = findings(result, "fail", "incomplete", "warn")

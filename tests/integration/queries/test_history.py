@@ -59,6 +59,16 @@ def test_a_pile_up_is_explained_while_the_endpoint_is_suspended(shop):
     assert shop.endpoint()["current_state"] == "idle"
 
 
+def test_each_session_of_a_queue_is_shown_once(shop):
+    queue = ["create index on orders (note)", "delete from orders", "truncate orders", "table orders"]
+    with psycopg.connect(shop.conninfo()) as blocker:
+        blocker.execute("update orders set id = id")
+        with waiting(shop, *queue):
+            (pile_up,) = wait_until(lambda: has_pile_up(shop, 5) and read(shop, "activity")["pile_ups"], "the pile-up")
+            blocker.commit()
+    assert [(depth, text) for depth, _, _, text in lines(pile_up)[1:]] == list(enumerate(queue, 1))
+
+
 def test_a_prepared_transaction_and_a_row_lock_are_named(shop):
     shop.configure(max_prepared_transactions="1")
     shop.sql("begin", "update orders set note = 'mine'", "prepare transaction 'forgotten'")
@@ -67,8 +77,8 @@ def test_a_prepared_transaction_and_a_row_lock_are_named(shop):
         shop.sql("rollback prepared 'forgotten'")
     assert lines(read(shop, "activity")["pile_ups"][0]) == [
         (0, 1, "prepared transaction", ""),
-        (1, 1, "waiting for ShareLock", "delete from orders where id = $1"),
-        (2, 1, "waiting for AccessExclusiveLock", "update orders set id = $1"),
+        (1, 1, "waiting for a row", "delete from orders where id = $1"),
+        (2, 1, "waiting for a row", "update orders set id = $1"),
     ]
 
 
@@ -81,7 +91,7 @@ def test_calls_equal_those_of_pgbench_across_suspensions(whole, shop, tmp_path):
         total += int(re.search(r"actually processed: (\d+)", subprocess.check_output(command, text=True))[1])
         shop.work("suspend")
     assert sum(count for text, count in calls(shop).items() if "select note" in text) == total == 1200
-    assert not read(shop, "queries")["gaps"][1:]  # the first is before the endpoint's first start
+    assert not read(shop, "queries")["gaps"]
     branch = shop.make_branch("copy")
     shop.sql("select note from orders where id = 5", branch=branch)
     assert calls(shop, branch)["select note from orders where id = $1"] == 1
@@ -213,7 +223,7 @@ def test_it_survives_a_failover_and_a_lost_host_is_a_gap():
         unknown = seconds(activity["gaps"])
         lost.start()
         wait_until(lambda: "select $1 as before" in calls(project), "the old host")
-        wait_until(lambda: project.endpoint_id not in whole.state().projects[project.id].departed, "the removal there")
+        wait_until(lambda: project.endpoint_id not in project.stored().departed, "the removal there")
         activity = read(project, "activity")
         assert calls(project).keys() >= {"select $1 as before", "select $1, $2 as after"}
         assert not activity["notes"] and 0 < seconds(activity["gaps"]) < unknown

@@ -31,7 +31,7 @@ def records(at, names=("a" * 12,), text="select $1"):
 
 def test_samples_stay_for_a_week_and_texts_for_35_days(tmp_path):
     with store.opened(tmp_path / "ep") as opened:
-        store.add(opened, Run(_NOW, _NOW + 10, 0), records(_NOW), _NOW)
+        store.add(opened, [Run(_NOW, _NOW + 10, 0)], records(_NOW), _NOW)
 
         def left(age_s):
             is_used = store.expire(opened, _NOW + age_s)
@@ -47,7 +47,7 @@ def test_a_file_that_is_too_large_loses_its_oldest_part_which_becomes_a_gap(tmp_
     names = [f"{number:012x}" for number in range(100)]
     with store.opened(path := tmp_path / "ep") as opened:
         for at in range(_NOW - 3000, _NOW, 10):
-            store.add(opened, Run(_NOW - 3000, None, 0), records(at, names), at)
+            store.add(opened, [Run(_NOW - 3000, None, 0)], records(at, names), at)
         store.shrink(opened, 500_000, _NOW)
         found = excerpts.answer(opened, Question("activity", 0, _NOW))
     ((start, end),) = found.covered
@@ -90,3 +90,9 @@ async def test_a_corrupt_file_is_begun_again(tmp_path):
     await collect(history := QueryHistory(tmp_path), records(now := int(time.time())))
     await collect(history, records(now + 10))
     assert (await read(history)).covered == [(now + 10, now + 20)]
+
+
+async def test_a_run_that_cannot_be_stored_is_still_no_suspension(tmp_path):
+    (directory := tmp_path / "queries").write_text("in the way, as a full disk would be")
+    await collect(history := QueryHistory(directory), records(int(time.time())))
+    assert ((await read(history)).runs, (await read(history)).covered) == ([Run(1, None, 0)], [])

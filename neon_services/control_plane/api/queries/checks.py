@@ -46,7 +46,7 @@ class CheckBody(_Body, kw_only=True):
     role_name: Annotated[str | None, about("Plans the statements of roles that cannot. Defaults to the database's owner.")] = (
         None
     )
-    statements_of: Annotated[str | None, about("The ID of a branch. Defaults to the default branch.")] = None
+    statements_of: Annotated[str | None, about("The ID or name of a branch. Defaults to the default branch.")] = None
     statements_since: Annotated[str | None, about("A statement that last ran before only warns. Defaults to a week ago.")] = (
         None
     )
@@ -120,9 +120,9 @@ class CheckHandlers:
         """Return the ID of the branch whose statements are checked. Raises Refused."""
         project = jobs.state.project(jobs.project_id)
         source = wanted or project.default_branch()
-        if CALLER not in request:
+        if source not in project.branches:
             source = next((i for i, branch in project.branches.items() if branch.name == source), source)
-        elif not (project.shares_statements and source == project.default_branch()):
+        if CALLER in request and not (project.shares_statements and source == project.default_branch()):
             try:
                 require_use(request, source)
                 if not all(may_read_log(request, one) for one in project.public_endpoints(source)):
@@ -135,12 +135,12 @@ class CheckHandlers:
         project.branch(source)
         return source
 
-    async def _workload(self, jobs: HistoryJobs, branch_id: str, database: str) -> Workload:
+    async def _workload(self, jobs: HistoryJobs, branch_id: str, database: str, prefix: str = "") -> Workload:
         """Collect the statements of all endpoints of a branch."""
         project, end = jobs.state.project(jobs.project_id), math.ceil(time.time())
         endpoints = {i: project.endpoint(i) for i in project.public_endpoints(branch_id)}
         histories = [EndpointHistory(self._services.nodes, jobs.state, *one) for one in endpoints.items()]
-        question, whole = Question("recorded", end - KEPT_S, end, database=database), Excerpt()
+        question, whole = Question("recorded", end - KEPT_S, end, database=database, prefix=prefix), Excerpt()
         workload = Workload(project.branch(branch_id).name, since=question.start)
         for history, part in zip(histories, await asyncio.gather(*(one.ask(question) for one in histories)), strict=True):
             whole.counters += part.counters
@@ -170,10 +170,11 @@ class CheckHandlers:
         last = await self._rows.moment(jobs, jobs.branch_id, None, None)
         order, text = Order("advise", {}, last, last), body.statement.strip()
         await self._rows.complete(request, jobs, RowsBody(**_common(body)), order)
-        order.workload = await self._workload(jobs, self._source(request, jobs, jobs.branch_id), order.database)
-        if not re.search(r"\s", text):
-            found = [one.statement for one in order.workload.statements if one.statement.id.startswith(text.lower())]
-            if len(found) != 1 or not text:
+        prefix = text.lower() if re.fullmatch(r"\w+", text) else ""
+        order.workload = await self._workload(jobs, self._source(request, jobs, jobs.branch_id), order.database, prefix)
+        if prefix:
+            found = [one.statement for one in order.workload.statements if one.statement.id.startswith(prefix)]
+            if len(found) != 1:
                 where = f"of {order.workload.branch} in database {order.database}"
                 raise Refused(422, f"{len(found)} recorded statements {where} have the ID {text!r}: take one from the queries")
             text = found[0].text

@@ -31,14 +31,14 @@ from neon_services.protocols.query_history import (
     Activity,
     Busy,
     Figures,
+    LockingSession,
     PileUp,
-    Point,
     Queries,
     Query,
     Question,
-    Session,
     Span,
     Statement,
+    WaitPoint,
 )
 
 _PERIOD_S, _POINTS_MAX = 3600, 360
@@ -80,11 +80,13 @@ def _figures(totals: Totals) -> Figures:
 
 
 def _query(statement: Statement, now: Totals, before: Totals | None) -> Query:
-    return Query(**msgspec.structs.asdict(_figures(now)), statement=statement, previous=before and _figures(before))
+    return Query(**msgspec.structs.asdict(_figures(now)), statement=statement, previous=_figures(before) if before else None)
 
 
 def _pile_up(tree: Tree, texts: dict[str, Statement]) -> PileUp:
-    sessions = [Session(one.depth, one.count, one.pid, one.application, one.state, texts[one.statement]) for one in tree.lines]
+    sessions = [
+        LockingSession(one.depth, one.count, one.pid, one.application, one.state, texts[one.statement]) for one in tree.lines
+    ]
     return PileUp(moment(tree.start), moment(tree.end), sessions)
 
 
@@ -130,7 +132,7 @@ class QueryHistoryHandlers:
         points = []
         for at, counts in sorted(series.items()):
             seconds = known_s(at, min(at + step, end))
-            points.append(Point(moment(at), {wait: round(count / seconds, 4) for wait, count in counts.most_common()}))
+            points.append(WaitPoint(moment(at), {wait: round(count / seconds, 4) for wait, count in counts.most_common()}))
         found, busiest = await asyncio.to_thread(trees, excerpt.blocks), waits.most_common(limit)
         ids = {name for (_, name), _ in busiest} | {line.statement for tree in found[:limit] for line in tree.lines}
         texts, seconds = await history.statements(ids), known_s(start, end)

@@ -1,6 +1,7 @@
 """Asks the compute hosts for an endpoint's query history. Each has the part that ran there, so a failover hides nothing."""
 
 import asyncio
+import time
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -10,7 +11,7 @@ import msgspec
 from neon_services.control_plane.api.queries.periods import divide
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.state.model import Endpoint, State
-from neon_services.protocols.query_history import OTHERS, Excerpt, Question, Span, Statement
+from neon_services.protocols.query_history import OTHERS, TEXTS_KEPT_S, Excerpt, Question, Run, Span, Statement
 
 _TIMEOUT_S = 30.0
 
@@ -40,6 +41,7 @@ class EndpointHistory:
                 getattr(whole, name).extend(getattr(part, name))
             whole.last_seen |= {name: max(at, whole.last_seen.get(name, 0)) for name, at in part.last_seen.items()}
             whole.is_cut |= part.is_cut
+            whole.recording_since = max(whole.recording_since, part.recording_since)
         if (
             whole.is_cut
             and (note := "the period has too many different statements or waits to read them all") not in self.notes
@@ -56,7 +58,10 @@ class EndpointHistory:
 
     def divide(self, whole: Span, excerpt: Excerpt) -> tuple[list[Span], list[Span]]:
         """Return the gaps of a period, and its times of suspension."""
-        return divide(whole, excerpt.covered, excerpt.runs, self._endpoint.moves, int(self._endpoint.created_at))
+        created_at, runs = int(self._endpoint.created_at), excerpt.runs
+        if not self.notes and created_at >= max(excerpt.recording_since, time.time() - TEXTS_KEPT_S):
+            runs = [Run(created_at, created_at, 0), *runs]  # so the time before its first start is no gap
+        return divide(whole, excerpt.covered, runs, self._endpoint.moves, created_at)
 
 
 def by_id(statements: Iterable[Statement]) -> dict[str, Statement]:

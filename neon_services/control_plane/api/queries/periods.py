@@ -7,15 +7,15 @@ endpoint's present host. Any other time without a record is a gap.
 from collections.abc import Iterable
 from datetime import UTC, datetime
 
-from neon_services.protocols.query_history import Period, Run, Span
+from neon_services.protocols.query_history import Run, Span, TimeRange
 
 
 def moment(seconds: float) -> datetime:
     return datetime.fromtimestamp(seconds, UTC)
 
 
-def periods(spans: Iterable[Span]) -> list[Period]:
-    return [Period(moment(start), moment(end)) for start, end in spans]
+def periods(spans: Iterable[Span]) -> list[TimeRange]:
+    return [TimeRange(moment(start), moment(end)) for start, end in spans]
 
 
 def outside(spans: Iterable[Span], whole: Span) -> list[Span]:
@@ -41,6 +41,5 @@ def divide(whole: Span, covered: list[Span], runs: list[Run], moves: int, create
         for run, later in zip(runs, following, strict=False)
         if run.end is not None and run.moves == later.moves
     ]
-    # An endpoint's first start may come long after its creation, but so may the upgrade that began its history.
     gaps = outside([(0, created_at), *covered, *resting], whole)
     return gaps, outside([*covered, *gaps], whole)

@@ -12,7 +12,7 @@ _DEPTH_MAX, _LINES_MAX = 8, 50
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A ``Session`` with the ID of its statement."""
+    """A ``LockingSession`` with the ID of its statement."""
 
     depth: int
     count: int

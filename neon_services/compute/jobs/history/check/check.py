@@ -15,7 +15,7 @@ from neon_services.compute.jobs.history.check.catalog import Catalog
 from neon_services.compute.jobs.history.check.comparison import Side, compare
 from neon_services.compute.jobs.history.check.locks import Production, judge
 from neon_services.compute.jobs.history.check.planner import Planned
-from neon_services.compute.jobs.history.check.texts import is_checked, names_in, preparable
+from neon_services.compute.jobs.history.check.texts import is_checked, is_foreign_key_check, names_in, preparable
 from neon_services.compute.jobs.history.check.trace import Trace, read_trace
 from neon_services.compute.jobs.history.check.wording import counted, listed, write_check
 from neon_services.compute.jobs.history.past import REACHES_HOST, Past, Progress
@@ -147,10 +147,12 @@ async def check_migration(order: Order, pasts: list[Past], wal: list[tuple[WalRe
     catalogs = {table.file for past in pasts for table in past.tables if table.is_system}
     trace = await read_trace(wal, pasts[1].database, catalogs)
 
-    checked = [one for one in recorded if (planned := before.plans.get(one.statement.id)) and not planned.error]
+    planned = [one for one in recorded if (plan := before.plans.get(one.statement.id)) and not plan.error]
+    # Postgres makes the queries of foreign keys anew, so they can wait for a lock, but cannot break.
+    recorded, checked = ([one for one in own if not is_foreign_key_check(one.statement.text)] for own in (recorded, planned))
     calls = sum(one.calls for one in recorded)
     share = sum(one.calls for one in checked) / calls if calls else None
-    transactions = await _transactions(trace, checked, workload, before, after)
+    transactions = await _transactions(trace, planned, workload, before, after)
     findings = [finding for _, finding in transactions] + await _doubts(trace, before, after, order)
     sizes = await after.catalog.sizes({oid for one in after.plans.values() if not one.error for oid in after.scanned(one)})
     findings += (finding for one in checked for finding in compare(one, workload, before, after, sizes))

@@ -66,10 +66,11 @@ def _work(step: Step, production: Production) -> dict[int, str]:
 
 
 def _strongest(locks: dict[int, int], production: Production) -> str:
-    """Describe the strongest locks. Those on the indexes of a table that has the same lock add nothing."""
+    """Describe the strongest locks. Those on sequences, and on the indexes of a table that has the same lock, add little."""
     strongest, relations = max(locks.values()), production.relations
     oids = [oid for oid, mode in locks.items() if mode == strongest]
     oids = [oid for oid in oids if relations[oid].table == oid or relations[oid].table not in oids]
+    oids = [oid for oid in oids if relations[oid].kind != "S"] or oids
     return f"{_MODES[strongest]} on {listed([production.named(oid) for oid in production.largest_first(oids)])}"
 
 

@@ -1,6 +1,7 @@
 """Turns the text of a recorded statement back into SQL that Postgres can prepare. Pure."""
 
 import itertools
+import re
 
 from neon_services.compute.queries.literals import Token, joined, tokens
 
@@ -15,6 +16,7 @@ _TYPES = frozenset(
     """bigint bool boolean bytea cidr date inet int int4 int8 integer interval json jsonb jsonpath numeric regclass text time
     timestamp timestamptz tsquery uuid varchar""".split()  # noqa: SIM905
 )
+_FOREIGN_KEY_CHECK = re.compile(r'SELECT \$\d+ FROM (ONLY )?".*" x WHERE .* OPERATOR\(.* FOR KEY SHARE OF x')
 _FIELDS = frozenset({"year", "month", "day", "hour", "minute", "second", "to"})
 
 
@@ -22,6 +24,11 @@ def is_checked(text: str) -> bool:
     """Return whether a migration can break a statement of this kind. A statement without a text counts."""
     keys = [part.key for part in itertools.islice(tokens(text), 2)]
     return not keys or (keys[0] not in _IGNORED and keys != ["prepare", "transaction"])
+
+
+def is_foreign_key_check(text: str) -> bool:
+    """Return whether Postgres has made this query for a foreign key. It passes for a client's if the key is deferred."""
+    return _FOREIGN_KEY_CHECK.fullmatch(text) is not None
 
 
 def _query_in(parts: list[Token]) -> list[Token]:

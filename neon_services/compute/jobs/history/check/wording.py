@@ -2,10 +2,11 @@
 
 import re
 import textwrap
+from collections import defaultdict
 
 from neon_services.protocols.migration_check import Check, Finding
 
-_STATEMENT_CHARACTERS = 300
+_STATEMENT_CHARACTERS = 200
 _MARKDOWN_CHARACTERS = 60_000  # a comment on GitHub may have 65,536
 _VERDICTS = {"pass": "passes", "fail": "fails", "incomplete": "is incomplete, and so does not pass"}
 
@@ -39,19 +40,29 @@ def short(statement: str, most: int = _STATEMENT_CHARACTERS) -> str:
     return statement if len(statement) <= most else statement[: most - 1] + "…"
 
 
-def _paragraph(finding: Finding) -> str:
-    first, *rest = map(printable, [*filter(None, [short(finding.statement)]), *finding.details])
+def _groups(findings: list[Finding]) -> list[list[Finding]]:
+    """Group the findings on statements by their cause, because one dropped column can break dozens."""
+    groups = defaultdict[object, list[Finding]](list)
+    for place, one in enumerate(findings):
+        is_shared = one.kind in ("error", "types", "plan")
+        groups[(one.level, one.details[0].partition("; ")[0]) if is_shared else place].append(one)
+    return list(groups.values())
+
+
+def _paragraph(group: list[Finding]) -> str:
+    finding, others = group[0], [f"likewise {counted(len(group) - 1, 'other statement')}"] * (len(group) > 1)
+    first, *rest = map(printable, [*filter(None, [short(finding.statement)]), *finding.details, *others])
     return "\n".join([f"{finding.level.upper():4}  {first}", *(textwrap.indent(line, " " * 6) for line in rest)])
 
 
 def write_check(check: Check, limit: int, share: str) -> None:
     """Fill in the check's text and Markdown. ``share`` is the sentence on how much was checked."""
     paragraphs, room = list[str](), _MARKDOWN_CHARACTERS
-    for paragraph in map(_paragraph, check.findings[:limit]):
+    for paragraph in map(_paragraph, (groups := _groups(check.findings))[:limit]):
         if (room := room - len(paragraph)) < 0:
             break
         paragraphs.append(paragraph)
-    if rest := check.findings[len(paragraphs) :]:
+    if rest := [one for group in groups[len(paragraphs) :] for one in group]:
         failures = sum(one.level == "fail" for one in rest)
         paragraphs.append(f"Left out: {counted(len(rest), 'finding')}, with {counted(failures, 'failure')}. The JSON has all.")
     body, verdict = "\n".join([*paragraphs, printable(share)]), f"The migration check {_VERDICTS[check.verdict]}."
