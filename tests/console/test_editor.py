@@ -1,4 +1,4 @@
-"""The SQL editor and slow queries."""
+"""The SQL editor."""
 
 import csv
 import re
@@ -95,15 +95,6 @@ def test_history_outlives_a_reload_and_has_no_passwords(editor):
     editor.click("Run")
     editor.submit("Continue", {"Password": "swordfish"})
     expect(editor.cells).to_have_text(["42"])
-
-
-def test_slow_queries_include_those_from_before_the_extension(tab, project):
-    project.sql("SELECT pg_sleep(0.5) AS culprit")
-    tab.open(f"{project.path}/queries")
-    tab.click("Create the extension")
-    expect(tab.row("culprit")).to_be_visible()
-    assert tab.row("console").count() == 0
-    assert project.sql("SELECT 1 FROM pg_class WHERE relkind = 'v' AND relnamespace = 'public'::regnamespace") == []
 
 
 def test_a_draft_and_a_replica_belong_to_their_branch(tab, site):

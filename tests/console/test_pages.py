@@ -30,7 +30,7 @@ def visit_all(tab, project):
 @pytest.fixture(scope="module")
 def shop(project):
     project.sql(
-        "CREATE EXTENSION pg_stat_statements; CREATE TABLE customers (id int PRIMARY KEY, email text, joined date, note text);"
+        "CREATE TABLE customers (id int PRIMARY KEY, email text, joined date, note text);"
         "INSERT INTO customers SELECT g, 'user' || g || '@example.org', current_date - g FROM generate_series(1, 900) g;"
         "CREATE TABLE orders AS SELECT g AS id, g % 900 + 1 AS customer, g % 97 + 0.5 AS total FROM generate_series(1, 9000) g;"
         "ANALYZE customers, orders"

@@ -24,7 +24,7 @@ export const PAGES = new Map([
   ["roles", { group: "Branch", title: "Roles & databases" }],
   ["monitoring", { group: "Branch", title: "Monitoring", endpoint: true }],
   ["activity", { group: "Branch", title: "Running queries", data: true, endpoint: true }],
-  ["queries", { group: "Branch", title: "Slow queries", data: true, endpoint: true }],
+  ["queries", { group: "Branch", title: "Query history", data: true, endpoint: true }],
   ["logs", { group: "Branch", title: "Logs", data: true, endpoint: true }],
   ["projects", { group: "Account", title: "Projects" }],
   ["people", { group: "Account", title: "People", offered: () => session.is_admin }],

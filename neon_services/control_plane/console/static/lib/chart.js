@@ -4,6 +4,14 @@ import { fill, h, svg } from "./dom.js";
 import { dateTime, ticks } from "./format.js";
 import { card } from "./ui.js";
 
+/** In hours. */
+export const RANGES = [
+  ["1", "Last hour"],
+  ["6", "Last 6 hours"],
+  ["24", "Last 24 hours"],
+  ["168", "Last 7 days"],
+];
+
 /**
  * @param {{title: string, format: (value: ?number) => string, least: number}} figure `least` is the smallest top of the axis
  * @param {{time: number, value: number, limit?: ?number}[]} points

@@ -1,5 +1,5 @@
 import { get, now } from "../lib/api.js";
-import { chart } from "../lib/chart.js";
+import { chart, RANGES } from "../lib/chart.js";
 import { endpointPicker } from "../lib/connection.js";
 import { h } from "../lib/dom.js";
 import { bytes, duration, number, percent } from "../lib/format.js";
@@ -21,12 +21,6 @@ const RECENT_FIGURES = {
   deadlocks: { title: "Deadlocks", format: number, least: 2 },
   size_bytes: { title: "Size of the databases", format: bytes, least: 2 ** 20 },
 };
-const RANGES = [
-  ["1", "Last hour"],
-  ["6", "Last 6 hours"],
-  ["24", "Last 24 hours"],
-  ["168", "Last 7 days"],
-];
 
 /** Misses alone are no reason: a cache that is still filling has many. @param {Record<string, any>[]} samples */
 function cacheAdvice(samples) {
