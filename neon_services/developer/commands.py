@@ -58,7 +58,7 @@ def add_commands(command: Callable[[str, str, Run], ArgumentParser]) -> None:
     queries.add_argument("--sort", choices=["total", "mean", "calls", "slower"], default="total", help="default: total time")
     text = "whose recorded statements are checked (default: the default branch)"
     check.add_argument("--statements-of", type=name, metavar="BRANCH", help=text)
-    text = "a statement that has last run before this time causes a warning at most"
+    text = "a statement that has last run before this time causes a warning at most (default: 1w)"
     check.add_argument("--statements-since", metavar="TIME", help=text)
     check.add_argument("--locks-only", action="store_true", help="check no recorded statement")
     advise.add_argument("statement", metavar="STATEMENT", help="its ID from `queries`, or SQL")

@@ -99,7 +99,7 @@ def _history(arguments: argparse.Namespace) -> History:
     wanted = arguments.project_id or linked_project or os.environ.get("NEON_PROJECT_ID", "").strip()
     project = _find(api, "/projects", wanted) if wanted else _only_project(api)
     branches = f"/projects/{quote(project, safe='')}/branches"
-    if wanted := arguments.branch or (linked_branch if linked_project in (wanted, project) else None):
+    if wanted := arguments.branch or (linked_branch if linked_project in (None, wanted, project) else None):
         branch = _find(api, branches, wanted)
     else:
         branch = session["branch_id"] or next(one["id"] for one in api("GET", branches)["branches"] if one["default"])

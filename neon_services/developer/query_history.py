@@ -110,9 +110,8 @@ def _lines(text: str) -> str:
 
 
 def check_migration(history: History, arguments: Namespace) -> Answer:
-    body = {name: getattr(arguments, name) for name in ("database_name", "role_name", "limit", "locks_only")}
+    body = {name: getattr(arguments, name) for name in ("database_name", "role_name", "limit", "locks_only", "statements_of")}
     body |= {name: absolute(getattr(arguments, name), history.now) for name in ("since", "until", "statements_since")}
-    body["statements_of"] = arguments.statements_of and history.branch_id(arguments.statements_of)
     check = history.run("check", **body)["check"]
     text = check["markdown" if arguments.output == "markdown" else "text"]
     return Answer(check, _lines(text), _STATUSES.get(check["verdict"], EXIT_INCOMPLETE))

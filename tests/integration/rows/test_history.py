@@ -365,7 +365,7 @@ def test_a_list_that_could_not_name_every_file_says_so(shop):
     assert (len(report["transactions"]), report["notes"]) == (2, [])
 
 
-def test_the_commands_of_the_manual(whole, shop, tmp_path):
+def test_the_commands_of_neon_admin(whole, shop, tmp_path):
     admin = f"{sys.executable} -m neon_services.admin.main --control-plane {whole.control.url}"
     admin += f" --signing-key {whole.base}/tokens/signing.pem"
     shop.sql("alter table orders rename to users")
@@ -375,13 +375,14 @@ def test_the_commands_of_the_manual(whole, shop, tmp_path):
         words = (names.get(word, word) for word in command.replace("sudo neon-admin", admin).split())
         return subprocess.check_output(f"DATABASE_URL='{shop.uri()}'; {' '.join(words)}", shell=True, cwd=tmp_path, text=True)
 
-    assert names["ID"] in run(documented("sudo neon-admin transactions shop"))
-    assert "public.users: 100 deleted" in run(documented("sudo neon-admin transaction shop"))
+    assert names["ID"] in run("sudo neon-admin transactions shop --table users --database neondb")
+    assert names["ID"] in run("sudo neon-admin --json transactions shop --since 1h --database-name neondb")
+    assert "public.users: 100 deleted" in run("sudo neon-admin transaction shop ID --role neondb_owner")
     assert "Undid 100 rows, and skipped 0, on the new branch" in run(documented("sudo neon-admin undo shop ID --try"))
-    run(documented("sudo neon-admin undo shop ID >"))
-    run(documented('psql "$DATABASE_URL" -v ON_ERROR_STOP=1 -f undo.sql'))
-    assert "100 deleted; 100 already undone" in run(documented("sudo neon-admin undo shop ID --apply"))
-    assert "Showing 20 of 100 changed rows" in run(documented("sudo neon-admin diff-data shop"))
+    run('sudo neon-admin undo shop ID > undo.sql && psql "$DATABASE_URL" -v ON_ERROR_STOP=1 -f undo.sql')
+    assert "100 deleted; 100 already undone" in run("sudo neon-admin undo shop ID --apply --skip-conflicts")
+    assert "Showing 20 of 100 changed rows" in run("sudo neon-admin diff-data shop --branch dev")
+    assert shop.endpoint()["id"] in run(documented("sudo neon-admin activity shop"))
     assert "Undid 0 rows" in run("sudo neon-admin undo shop --apply ID")  # an ID may follow an option
 
 
