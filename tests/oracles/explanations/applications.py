@@ -2,15 +2,16 @@
 
 import contextlib
 import os
-import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import psycopg
 
+from neon_services.local.processes import kill
 from tests.clients import INSTALLED
 from tests.harness.waiting import wait_until
+from tests.support.cluster import descendants
 
 PROGRAMS = Path(__file__).with_name("programs")
 _VARIABLES = {"dbname": "PGDATABASE", "connect_timeout": "PGCONNECT_TIMEOUT"}
@@ -63,25 +64,24 @@ class Airflow(Application):
     def scheduling(self):
         command = [self.python, "-m", "airflow", "scheduler", "--skip-serve-logs"]
         with (self.directory / "scheduler.log").open("w") as log:
-            scheduler = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log, process_group=0)
+            scheduler = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log)
         try:
             yield scheduler
-            scheduler.terminate()
-            scheduler.wait(60)
         finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(scheduler.pid, signal.SIGKILL)
+            workers = descendants(scheduler.pid)
+            scheduler.kill()
             scheduler.wait()
+            kill(workers)
 
     def work(self):
         """The scheduler runs all pipelines, and then a user looks at the results."""
-        done = """select count(*) filter (where state = 'success') >= 5 and bool_and(state = 'success') from dag_run
-            where dag_id in ('sales', 'reminders', 'report')"""
+        runs = "select state from dag_run where dag_id in ('sales', 'reminders', 'report')"
         with self.scheduling() as scheduler, psycopg.connect(self.conninfo, autocommit=True) as session:
 
             def are_done():
-                assert scheduler.poll() is None, (self.directory / "scheduler.log").read_text()[-4000:]
-                return session.execute(done).fetchone()[0]
+                states = [state for (state,) in session.execute(runs)]
+                assert scheduler.poll() is None and "failed" not in states, f"see {self.directory}/scheduler.log"
+                return len(states) >= 5 and set(states) == {"success"}
 
             wait_until(are_done, "Airflow's pipelines", 400, interval=2)
         self.run(PROGRAMS / "airflow_user.py")

@@ -6,7 +6,6 @@ import re
 import time
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import urlencode
 
 from tests.support.api_support import ApiProject
 from tests.support.row_history import ask
@@ -39,9 +38,6 @@ def alarms(check):
 
 
 class Explained(ApiProject):
-    def history(self, kind, **query):
-        return self.api("GET", f"{self.of()}/history/{kind}?{urlencode(query)}")
-
     def check(self, branch, **body):
         """The migration check, with its own duration as ``seconds``."""
         started = time.monotonic()

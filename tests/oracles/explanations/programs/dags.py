@@ -38,7 +38,7 @@ def reminders():
     send()
 
 
-@dag(schedule=[SALES], start_date=START)
+@dag(schedule=[SALES], start_date=START, max_active_runs=1)  # two first writers of a variable would collide
 def report():
     @task
     def render():
