@@ -145,6 +145,12 @@ DEVIATIONS = [
         twin="suites history",
     ),
     Deviation(
+        "oracles/explanations/test_django.py",
+        (AUTOVACUUM,),
+        "It compares the trace with every exclusive lock in the WAL, and autovacuum takes one to cut off empty pages.",
+        twin="queries",
+    ),
+    Deviation(
         "integration/follow/test_regression.py integration/follow/test_logical_regression.py"
         " integration/api/test_api_masking_regression.py",
         (JIT, AUTOVACUUM),

@@ -52,7 +52,8 @@ def routes():
 def listed_names(tree):
     """The first column of the reference's tables. Other tests keep the working tree's pages equal to the code."""
     pages = (tree / f"docs/reference/{name}.md" for name in ("variables", "metrics", "settings"))
-    return {name for page in pages for name in re.findall(r"(?m)^\| `([\w.-]+)", page.read_text())}
+    cells = (cell for page in pages for cell in re.findall(r"(?m)^\| (`.*?) \|", page.read_text()))
+    return {name for cell in cells for name in re.findall(r"(?:^|`, )`([\w.-]+)", cell)}
 
 
 def missing_in_command(command):

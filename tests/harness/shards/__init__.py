@@ -212,21 +212,18 @@ SHARDS = {
     ),
     "control-plane": Shard(
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/ pytest_plugin/"
-        " developer/"
+        " developer/ */queries/ */ddl_trace.c */statements.c docs/use/why-slow.md tests/oracles/explanations/"
         f" {_COMMON} tests/unit/control_plane/ tests/unit/reference/ tests/integration/rows/ tests/oracles/differential/undo/",
         [
             *_split("api"),
             _folder("rows"),
+            _folder("queries"),
+            Part("explanations", f"python -m {_EXPLANATIONS}"),
             Part("undo-random", "python -m tests.oracles.differential.undo.histories --rounds 100"),
             Part("undo-regression", "python -m tests.oracles.differential.undo.regression --share 0.03"),
             Part("owner-compiled", f"NEON_FORCE_JIT=yes {_PYTEST} tests/integration/api/test_owner*.py"),
             _slow_units("control-plane", "control_plane reference"),
         ],
-    ),
-    "queries": Shard(
-        "*/queries/ compute/jobs/history/ */ddl_trace.c */statements.c */logged_secrets.c control_plane/api/logs/ developer/"
-        " protocols/query_history.py protocols/migration_check.py docs/use/why-slow.md tests/oracles/explanations/",
-        [*_split("queries"), Part("explanations", f"python -m {_EXPLANATIONS}")],
     ),
     "clients": Shard(
         "control_plane/api/ control_plane/console/ proxy/https/ docs/guides/ tests/clients/",
@@ -394,7 +391,7 @@ MAKE_TEST = Part("make-test", f"{_MAKE} test")
 _IN_GATE = (
     "suites-evicting history aging differential-seeds differential-logical fuzzers schedules-quick"
     " browser-quick safekeeper-quick compute-quick endpoints-quick sessions-quick api-quick published-clients-quick"
-    " operator-quick follow-quick major-upgrade-quick prefetch rows queries-quick backup pageserver"
+    " operator-quick follow-quick major-upgrade-quick prefetch rows queries backup pageserver"
     " safekeeper-units pageserver-units proxy-units control-plane-units release-units ansible-units recovery partitions"
     " debian-python suites-15 quick-16 quick-18 cassert-quick story-three-servers story-from-0.7.0 story-recover story-sessions"
 )

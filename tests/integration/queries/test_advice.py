@@ -32,7 +32,6 @@ def advice(project, statement, **body):
     return report["advice"]
 
 
-@pytest.mark.quick
 def test_it_measures_a_recorded_statement_and_changes_nothing(shop):
     shop.sql("select * from items where sku = 'A-7'", "select count(*) from items")
     (statement,) = (one["statement"] for one in read(shop, "queries")["queries"] if "sku =" in one["statement"]["text"])

@@ -70,7 +70,6 @@ def test_it_names_the_statements_that_break_and_executes_none(shop):
     assert calls(shop)[statement] == 1
 
 
-@pytest.mark.quick
 def test_a_large_table_may_not_be_rewritten_or_scanned_under_a_lock(shop):
     shop.sql(_ORDERS, "select total from orders where id = 1", "delete from orders where id = 0")
     result = check(
@@ -103,7 +102,6 @@ def test_a_large_table_may_not_be_rewritten_or_scanned_under_a_lock(shop):
     assert "select sum(total) from orders" in reports and details[0].endswith("without a lock_timeout")
 
 
-@pytest.mark.quick
 def test_statements_that_commit_inside_and_others_that_are_easy_to_miss(shop):
     shop.configure(max_prepared_transactions="1")
     result = check(

@@ -82,7 +82,6 @@ def test_a_prepared_transaction_and_a_row_lock_are_named(shop):
     ]
 
 
-@pytest.mark.quick
 def test_calls_equal_those_of_pgbench_across_suspensions(whole, shop, tmp_path):
     (script := tmp_path / "script.sql").write_text("\\set id random(1, 100)\nselect note from orders where id = :id\n")
     total = 0
@@ -130,7 +129,6 @@ _QUOTINGS = [
 ]
 
 
-@pytest.mark.quick
 def test_no_literal_leaves_the_compute(whole, shop):
     statements = [f"select {literal}, {n} as c{n} from orders" for n, literal in enumerate(_QUOTINGS)]
     if whole.major < 19:
@@ -186,7 +184,6 @@ def test_texts_need_the_rights_of_the_log(shop):
         assert shop.refused("GET", f"{shop.of()}/history/queries?{parameters}")[0] == 422
 
 
-@pytest.mark.quick
 def test_the_log_has_slow_statements_without_passwords_whatever_its_prefix(shop):
     shop.sql("alter system set log_line_prefix = '%a '", "alter system set log_timezone = 'Asia/Tokyo'", role="root")
     shop.work("restart")

@@ -190,7 +190,8 @@ async def use_history(call, project):
     job = await call(f"POST {history}/transactions", {"tables": ["t"]})
     for kind in ("transaction", "undo"):
         await call(f"POST {history}/{kind}", {"transaction_id": job["result"]["transactions"][0]["id"]})
-    await call(f"POST {history}/diff")
+    for kind, body in (("diff", None), ("check", {"locks_only": True}), ("advise", {"statement": "table t"})):
+        await call(f"POST {history}/{kind}", body)
     for method in ("GET", "DELETE"):
         await call(f"{method} {history}/jobs/{job['id']}")
 

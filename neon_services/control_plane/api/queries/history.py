@@ -59,7 +59,7 @@ _ORDERS: dict[str, Callable[[Totals, Totals | None], float]] = {
 
 def _period(request: web.Request, notes: list[str]) -> Span:
     """Return the requested period, as far as the history reaches. Raises Refused."""
-    now, (since, until) = time.time(), map(request.query.get, ("since", "until"))
+    now, since, until = time.time(), request.query.get("since"), request.query.get("until")
     end = min(now, read_time(until, "until", future=None)) if until else now
     start = read_time(since, "since", future=False) if since else end - _PERIOD_S
     if start >= end:

@@ -26,7 +26,7 @@ async def failures_of(deletion, remove, deleted):
 async def test_the_compute_stops_first(deletion):
     deleted = asyncio.Event()
 
-    async def remove(*_):
+    async def remove(*_, **__):
         assert not await asyncio.to_thread(deleted.is_set)
 
     assert await failures_of(deletion, remove, deleted) == []
@@ -37,7 +37,7 @@ async def test_a_silent_compute_host_does_not_prevent_the_deletion(deletion, mon
     monkeypatch.setattr(reconciler, "_COMPUTE_STOP_S", 0.01)
     deleted = asyncio.Event()
 
-    async def remove(*_):
+    async def remove(*_, **__):
         await deleted.wait()
         raise NodeError("no answer")
 
