@@ -13,13 +13,14 @@ from neon_services.compute_host.writeback import WritebackWatch
 from neon_services.ground.errors import NeonError
 
 _START_TIMEOUT_S = 120.0
+_QUIET = {"log_min_duration_statement": "-1"}  # a job's statements can have rows, and the key of a masking rule
 
 
 class JobNode(ComputeNode):
     """A job's private compute, which starts as soon as it is constructed."""
 
     def __init__(self, options: ComputeOptions, spec: ComputeSpec, name: str, settings: dict[str, str]) -> None:
-        own = (Option(setting, SettingText(value)) for setting, value in settings.items())
+        own = (Option(setting, SettingText(value)) for setting, value in (_QUIET | settings).items())
         options = replace(options, pgdata=options.pgdata.with_name(name), park=False, pooler_port=None)
         super().__init__(options, replace(spec, settings=(*spec.settings, *own)))
         self._serving: asyncio.Future[int] = asyncio.get_running_loop().create_future()

@@ -230,8 +230,8 @@ SHARDS = {
         _split("published-clients", "tests/clients", "python -m tests.clients pytest -q"),
     ),
     "manual": Shard(
-        "admin/ developer/ local/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
-        " tools/ tests/integration/operator/ tests/harness/manual/ tests/benchmarks/ tests/unit/test_"
+        "admin/ local/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
+        " developer/ tools/ tests/integration/operator/ tests/harness/manual/ tests/benchmarks/ tests/unit/test_"
         " tests/harness/flaky/ tests/container/ Dockerfile .dockerignore compose.yaml .python-version",
         [
             *_split("operator"),

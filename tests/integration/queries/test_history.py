@@ -96,6 +96,22 @@ def test_calls_equal_those_of_pgbench_across_suspensions(whole, shop, tmp_path):
     assert calls(shop, branch)["select note from orders where id = $1"] == 1
 
 
+def test_an_idle_endpoint_is_suspended_with_its_last_calls(whole, shop):
+    endpoint_id = shop.endpoint()["id"]
+
+    def shorten(state):
+        endpoint = state.projects[shop.id].endpoints[endpoint_id]
+        endpoint.suspend_timeout_s, endpoint.version = 3, endpoint.version + 1
+
+    whole.decide(shorten)
+    shop.work("restart")
+    shop.sql(*["table orders"] * 5)
+    wait_until(lambda: read(shop, "activity") and shop.endpoint()["current_state"] == "idle", "the suspension", interval=0.5)
+    shop.sql("table orders")
+    wait_until(lambda: shop.endpoint()["current_state"] == "idle", "the suspension")
+    assert calls(shop)["table orders"] == 6 and not read(shop, "queries")["gaps"]
+
+
 def test_a_reset_of_the_statistics_loses_no_later_call(shop):
     shop.sql("create extension pg_stat_statements", *["table orders"] * 5)
     assert calls(shop)["table orders"] == 5
