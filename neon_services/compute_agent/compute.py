@@ -234,6 +234,10 @@ class Compute:
         return self._postmaster is not None
 
     @property
+    def has_ended(self) -> bool:
+        return self._process is not None and self._process.ended.done()
+
+    @property
     def serves(self) -> bool:
         """Return whether the compute accepts connections, as far as can be known: Postgres and compute_ctl are alive now."""
         parts = (self._process, self._postmaster)

@@ -42,7 +42,9 @@ class HistoryJob(Upgrade):
 
     @property
     def progress(self) -> str:
-        return "finishing" if self.report else (self._job and self._job.error) or "starting"
+        if self.report or (self._job and self._job.has_ended):
+            return "finishing"
+        return (self._job and self._job.error) or "starting"
 
     def _outcome(self, what: str, job: Compute) -> Outcome:
         if not (outcome := super()._outcome(what, job)).problem:

@@ -62,7 +62,7 @@ def add_commands(command: Callable[[str, str, Run], ArgumentParser]) -> None:
     check.add_argument("--statements-since", metavar="TIME", help=text)
     check.add_argument("--locks-only", action="store_true", help="check no recorded statement")
     advise.add_argument("statement", metavar="STATEMENT", help="its ID from `queries`, or SQL")
-    text = f"of $1, $2 and so on, with which a SELECT is run and measured; {query_history.NULL} is null"
+    text = f"of $1, $2 and so on, with which the statement is run, measured and rolled back; {query_history.NULL} is null"
     advise.add_argument("--values", nargs="*", action="extend", metavar="VALUE", help=text)
     show.add_argument("id", metavar="ID", help="of the transaction, from the list")
     diff.add_argument(

@@ -16,6 +16,7 @@ KEPT_S, TEXTS_KEPT_S = 7 * 86400, 35 * 86400
 TEXT_CHARACTERS = 32 << 10
 RECORDS_BYTES_MAX = 16 << 20
 STATEMENTS_MAX = 20_000  #: in one answer of an agent
+FULL = "pg_stat_statements has been full, so rare statements may be missing: raise pg_stat_statements.max"
 OTHERS = "0" * 12  #: the ID under which the less busy statements of a slice are summed
 
 _Amount = Annotated[int, Meta(ge=0, lt=1 << 48)]
@@ -66,6 +67,7 @@ class Reading(Struct, array_like=True):
     start: _Amount
     end: _Amount
     counters: list[Counters]
+    is_full: bool = False  #: pg_stat_statements may have evicted statements before they were read
 
 
 class Records(Struct, omit_defaults=True):
@@ -112,6 +114,7 @@ class Excerpt(Struct):
     counters: list[Counters] = []
     last_seen: dict[str, int] = {}
     statements: list[Statement] = []
+    was_full: bool = False  #: in some reading
     is_cut: bool = False  #: a list has reached its limit
 
 

@@ -26,6 +26,7 @@ _HEADER, _TRAILER_BYTES = struct.Struct("=4xIi"), 16
 #: The key, and then the calls, milliseconds, rows, hits and reads of execution.
 _ENTRY = struct.Struct("=IIq?15xq8xd64xqqq")
 _TEXTS_AT_ONCE = 500
+_AFTER_EVICTION = 0.9  # it evicts a twentieth of its entries, and at least ten
 _RESEND_S = 3600.0  # an answer to the agent can be lost
 _NAMES = """
 SELECT oid, datname, false, true FROM pg_database
@@ -91,7 +92,9 @@ class Readings:
         added = {} if self._totals is None else _added(self._totals, totals)
         statements = await self._statements(session, sorted(added, key=lambda key: -added[key][0]))
         counters = [Counters(statement_id(*key), *figures) for key, figures in added.items()]
-        readings = [] if self._totals is None else [Reading(self.read_at, end, counters)]
+        (most,) = await column(session, "SELECT current_setting('pg_stat_statements.max')::int")
+        is_full = len(totals) >= _AFTER_EVICTION * most and not totals.keys() <= (self._totals or {}).keys()
+        readings = [] if self._totals is None else [Reading(self.read_at, end, counters, is_full)]
         self._totals, self.read_at = totals, end
         return readings, statements
 

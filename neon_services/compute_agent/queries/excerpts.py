@@ -58,6 +58,7 @@ def answer(store: sqlite3.Connection, question: Question) -> Excerpt:
         excerpt.blocks = [msgspec.json.decode(block, type=Block) for (block,) in rows(_BLOCKS)]
         return excerpt
     excerpt.covered, excerpt.counters = rows(f"{_READINGS} LIMIT :limit"), [Counters(*row) for row in rows(_COUNTERS)]
+    excerpt.was_full = bool(rows(f"{_READINGS} AND is_full LIMIT 1"))
     if question.kind == "recorded":
         _add_statements(excerpt, rows(_RECORDED))
     return excerpt

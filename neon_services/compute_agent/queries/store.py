@@ -22,13 +22,14 @@ CREATE TABLE sampled (start INTEGER PRIMARY KEY, end INTEGER);
 CREATE TABLE waits (start, wait, statement, samples, PRIMARY KEY (start, wait, statement)) WITHOUT ROWID;
 CREATE TABLE blocks (end INTEGER, start INTEGER, weight INTEGER, block BLOB);
 CREATE INDEX blocks_end ON blocks (end);
-CREATE TABLE readings (end INTEGER PRIMARY KEY, start INTEGER);
+CREATE TABLE readings (end INTEGER PRIMARY KEY, start INTEGER, is_full INTEGER);
 CREATE TABLE counters (end, statement, calls, microseconds, rows, pages, PRIMARY KEY (end, statement)) WITHOUT ROWID;
 CREATE TABLE statements (id INTEGER PRIMARY KEY, used INTEGER, called INTEGER, database TEXT, role TEXT, text TEXT);
 PRAGMA user_version = 1;
 COMMIT
 """
 _ADD_WAIT = "INSERT INTO waits VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE SET samples = samples + excluded.samples"
+_ADD_READING = "INSERT INTO readings VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET is_full = is_full OR excluded.is_full"
 _ADD_COUNTERS = """INSERT INTO counters VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET calls = calls + excluded.calls,
 microseconds = microseconds + excluded.microseconds, rows = rows + excluded.rows, pages = pages + excluded.pages"""
 # The text from pg_stat_statements replaces that of a sample, which may be cut.
@@ -65,7 +66,7 @@ def add(store: sqlite3.Connection, runs: Iterable[Run], records: Records, now: i
     for statements, called in ((records.seen, 0), (records.counted, now)):
         store.executemany(_ADD_STATEMENT, ((int(s.id, 16), now, called, s.database, s.role, s.text) for s in statements))
     for reading in records.readings:
-        store.execute("INSERT INTO readings VALUES (?, ?) ON CONFLICT DO NOTHING", (reading.end, reading.start))
+        store.execute(_ADD_READING, (reading.end, reading.start, reading.is_full))
         counters = [(reading.end, int(one.statement, 16), *astuple(one)[1:]) for one in reading.counters]
         store.executemany(_ADD_COUNTERS, counters)
         store.executemany("UPDATE statements SET used = ?, called = ? WHERE id = ?", ((now, now, one[1]) for one in counters))

@@ -54,6 +54,8 @@ def test_it_measures_a_recorded_statement_and_changes_nothing(shop):
     [
         ('select * from items i where "Shelf" = 3 order by added desc limit 5', 'CONCURRENTLY ON items ("Shelf", added)'),
         ("select * from items where lower(sku) = 'a-1'", "CONCURRENTLY ON items ((lower(sku)))"),
+        ("select max(added) from items", "CONCURRENTLY ON items (added)"),
+        ("select * from items where sku like 'A-777%'", "CONCURRENTLY ON items (sku text_pattern_ops)"),
         ("select * from parts where code = 5", "ON parts (code)"),
         ("select * from items join parts on code = id where id = 5", "ON parts (code)"),
         ("select * from items where id = 5", None),

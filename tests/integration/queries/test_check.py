@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from tests.support.query_history import calls, check, mark
+from tests.support.query_history import calls, check, mark, read
 from tests.support.row_history import ask, position
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -140,7 +140,7 @@ def test_statements_that_commit_inside_and_others_that_are_easy_to_miss(shop):
 def test_a_new_required_column_fails_the_insertions_unless_something_fills_it(shop):
     def levels(*migration):
         result = check(shop, "alter table users add team int not null default 1", *migration)
-        return [one[0] for one in findings(result, "fail", "warn") if "users.team" in one[2]]
+        return sorted({one[0] for one in findings(result, "fail", "warn") if "users.team" in one[2]})
 
     trigger = (
         "create function fill() returns trigger language plpgsql as 'begin new.team = 1; return new; end';"
@@ -157,13 +157,86 @@ def test_the_queries_of_a_deferred_foreign_key_are_blocked_but_never_broken(shop
     assert "likewise 1 other statement" in result["text"] and "blocks 4 statements" in result["text"]
 
 
+_SUBTLE = """
+create type mood as enum ('new', 'paid'); create domain code as text; create sequence tickets;
+create table carts (id int, state mood, code code); create table audit (id int); create table secrets (id int);
+create table events (day int, note text) partition by range (day); create table events_1 partition of events default;
+create schema tenant; create table tenant.carts (id int, state mood);
+create function note() returns trigger language plpgsql as 'begin insert into audit values (new.id); return new; end';
+create trigger note after insert on carts for each row execute function note();
+create procedure tidy(int) language sql as 'select 1'; create materialized view totals as select 1 as n;
+create role app login password 'long enough 1234'; grant usage on all sequences in schema public to app;
+grant all on all tables in schema public to app
+"""
+_SUBTLE_WORK = [
+    "select id from carts where state = 'paid' and id = 7",
+    "insert into carts (id) values (1)",
+    "merge into audit using (select 1 as k) s on id = k when not matched then insert (id) values (k)",
+    "insert into events (day) values (1)",
+    "insert into users (email) values ('app')",
+    "select nextval('tickets')",
+    "table totals",
+    "table secrets",
+]
+#: Each migration, with the level and a word of its finding. Planning alone finds none of them.
+_HAZARDS = {
+    "alter table carts alter id type text": ("incomplete", "may not fit"),
+    "alter type mood rename value 'paid' to 'settled'": ("incomplete", "label paid"),
+    "alter sequence tickets rename to numbers": ("incomplete", "sequence tickets"),
+    "alter table audit rename to trail; create view audit as select 1 as number": ("incomplete", "function note"),
+    "drop procedure tidy": ("incomplete", "may use tidy"),
+    "alter table tenant.carts drop state": ("incomplete", "search_path"),
+    "drop database other": ("incomplete", "database other"),
+    "delete from carts; alter domain code set not null": ("fail", "carts.code"),
+    "delete from audit; alter table audit add at date not null": ("fail", "audit.at"),
+    "delete from events; alter table events_1 alter note set not null": ("fail", "events.note"),
+    "alter table events detach partition events_1": ("fail", "loses 1 partition"),
+    "refresh materialized view totals with no data": ("fail", "not populated"),
+    "revoke all on users_id_seq from app": ("fail", "denied for sequence"),
+    "alter table secrets enable row level security": ("fail", "hides all rows"),
+    "alter table carts add check (code is not null) not valid": ("warn", "gets the constraint"),
+    "alter role app set work_mem = '1MB'": ("warn", "setting work_mem"),
+    "alter table secrets set unlogged": ("warn", "is not checked after"),
+}
+
+
+def test_what_no_plan_shows_is_found_in_the_catalogs(shop):
+    shop.add_database("other")
+    shop.sql(_SUBTLE)
+    with shop.connect("app", password="long enough 1234") as session:
+        for statement in (*_SUBTLE_WORK * 3, "call tidy(1)", "set search_path = public"):
+            session.execute(statement)
+    assert not findings(harmless := check(shop, "alter table audit add at date"), "fail", "incomplete", "warn")
+    assert ("note", "call tidy($1)", "is not checked: it is no query, or too long; 1 call") in findings(harmless, "note")
+    for migration, (level, words) in _HAZARDS.items():
+        result = check(shop, migration)
+        assert any(words in one[2] for one in findings(result, level)), (migration, result["text"])
+        assert (result["verdict"] == "pass") == (level == "warn"), (migration, result["text"])
+
+
+def test_partitions_add_up_and_an_update_by_an_index_counts(shop):
+    shop.sql(
+        "create table parts (id int primary key, pad text) partition by hash (id)",
+        *(
+            f"create table p{n} partition of parts for values with (modulus 3, remainder {n}) with (fillfactor = 10)"
+            for n in range(3)
+        ),
+        "insert into parts select g, repeat('x', 700) from generate_series(1, 15000) g; analyze parts",
+    )
+    update = "set enable_seqscan = off; update parts set pad = '' where id > 0"
+    result = check(shop, "create index on parts (pad)", f"alter table parts add a int; {update}", update)
+    assert [own["level"] for own in result["transactions"]] == ["fail", "fail", "warn"]
+
+
 def test_a_backfill_warns_and_an_empty_migration_does_not(shop):
     result = check(shop, "update items set price = 0")
     ((_, _, wrote, _),) = findings(result, "fail", "incomplete", "warn")
     assert wrote.startswith("wrote 120,000 rows of items") and result["verdict"] == "pass"
     result = check(shop)
     assert (result["verdict"], result["transactions"]) == ("pass", [])
-    assert [one["details"] for one in result["findings"]] == [["no table of database neondb was created or altered"]]
+    assert [one["details"] for one in result["findings"]] == [
+        ["no committed transaction has created or altered a table of neondb"]
+    ]
 
 
 def test_an_incomplete_check_does_not_pass(shop, new_project):
@@ -188,6 +261,13 @@ def test_an_incomplete_check_does_not_pass(shop, new_project):
         "incomplete",
         "pass",
     ]
+
+
+def test_it_warns_if_statements_may_have_been_evicted(shop):
+    shop.configure(**{"pg_stat_statements.max": "100"})
+    shop.sql(*(f"select {'id, ' * n} 1 from users" for n in range(150)))
+    ((_, _, warning),) = findings(check(shop), "warn")
+    assert "raise pg_stat_statements.max" in warning and warning in read(shop, "queries")["notes"]
 
 
 def test_a_statement_is_planned_with_the_rights_and_search_path_of_its_role(shop):

@@ -86,7 +86,12 @@ class CheckHandlers:
         await self._rows.complete(request, jobs, RowsBody(**_common(body), limit=body.limit), order)
         order.is_database_named = body.database_name is not None
         if not body.locks_only:
-            order.workload = await self._workload(jobs, self._source(request, jobs, body.statements_of), order.database)
+            source, project = self._source(request, jobs, body.statements_of), jobs.state.project(jobs.project_id)
+            order.workload = await self._workload(jobs, source, order.database)
+            if not body.since and (parent := project.branch(jobs.branch_id).parent) not in ("", None, source):
+                order.notes = [
+                    f"what its parent {project.branch(parent).name} has changed before this branch began is not checked"
+                ]
             if body.statements_since:
                 order.workload.since = int(read_time(body.statements_since, "statements_since", future=False))
         return await jobs.start(order)
@@ -147,6 +152,7 @@ class CheckHandlers:
             whole.statements += part.statements
             whole.last_seen |= {name: max(at, whole.last_seen.get(name, 0)) for name, at in part.last_seen.items()}
             workload.missing += history.notes
+            workload.was_full |= part.was_full
             workload.seconds = max(workload.seconds, length(part.covered, (question.start, end)))
         totals, room = totals_of(whole), _TEXTS_CHARACTERS
         statements = by_id(whole.statements).values()

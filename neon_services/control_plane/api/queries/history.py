@@ -172,8 +172,6 @@ class QueryHistoryHandlers:
         ranked = sorted((name for name in now if sort != "slower" or ranks[name] > 0), key=lambda name: -ranks[name])
         texts = await history.statements(ranked[:limit])
         queries = [_query(texts[name], now[name], before.get(name)) for name in ranked[:limit]]
-        gaps, notes = (
-            periods(history.divide((start, end), excerpt)[0]),
-            history.notes + _left_out(len(ranked), limit, "statements"),
-        )
-        return dict(msgspec.to_builtins(Queries(moment(start), moment(end), history.id, gaps, notes, queries)))
+        gaps, _ = history.divide((start, end), excerpt)
+        notes = history.notes + [query_history.FULL] * excerpt.was_full + _left_out(len(ranked), limit, "statements")
+        return dict(msgspec.to_builtins(Queries(moment(start), moment(end), history.id, periods(gaps), notes, queries)))

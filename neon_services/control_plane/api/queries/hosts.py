@@ -40,7 +40,7 @@ class EndpointHistory:
             for name in ("runs", "covered", "series", "waits", "blocks", "counters", "statements"):
                 getattr(whole, name).extend(getattr(part, name))
             whole.last_seen |= {name: max(at, whole.last_seen.get(name, 0)) for name, at in part.last_seen.items()}
-            whole.is_cut |= part.is_cut
+            whole.is_cut, whole.was_full = whole.is_cut or part.is_cut, whole.was_full or part.was_full
             whole.recording_since = max(whole.recording_since, part.recording_since)
         if (
             whole.is_cut

@@ -1,6 +1,7 @@
 """Proposes indexes from the conditions and sort keys of a verbose plan. Pure."""
 
 import itertools
+import re
 from dataclasses import dataclass, field
 
 from neon_services.compute.jobs.history.check.planner import Node, nodes_of
@@ -8,7 +9,8 @@ from neon_services.compute.queries.literals import Token, joined, tokens
 
 CANDIDATES_MAX, _KEYS_MAX = 3, 3
 _CONDITIONS = ("Filter", "Index Cond", "Recheck Cond", "Hash Cond", "Merge Cond", "Join Filter")
-_RANGES = frozenset({"<", ">", "<=", ">=", "~~"})
+_RANGES = frozenset({"<", ">", "<=", ">="})
+_EXTREME = re.compile(r'(?:min|max)\((\w+|"[^"]+")\)')
 _Parts = list[Token]
 
 
@@ -75,7 +77,7 @@ def _note_condition(parts: _Parts, uses: dict[str, _Uses]) -> None:
         if len(tables) == 1 and key and not tables & others:
             own = uses[min(tables)]
             (own.joined if others else own.equal).extend([key] * is_equality)
-            own.ranged.extend([key] * (operator in _RANGES))
+            own.ranged.extend([key] * (operator in _RANGES) + [f"{key} text_pattern_ops"] * (operator == "~~"))
 
 
 def _note_order(texts: list[str], uses: dict[str, _Uses]) -> None:
@@ -107,6 +109,9 @@ def candidates(plan: Node) -> list[tuple[str, str, str]]:
         for text in filter(None, map(node.get, _CONDITIONS)):
             _note_condition(list(tokens(text)), uses)
         _note_order(node.get("Sort Key", []), uses)
+        is_plain = node.get("Strategy") == "Plain" and len(uses) == 1  # so its output names no table
+        if is_plain and (extreme := _EXTREME.fullmatch("".join(node.get("Output", ())[:1]))):
+            uses[min(uses)].sorted.append(extreme[1])
     proposals = []
     for node in sorted(scans, key=lambda node: -node["Total Cost"]):
         if not node["Schema"].startswith("pg_") and (

@@ -13,9 +13,10 @@ import psycopg
 from neon_services.compute.jobs.history.check import planner
 from neon_services.compute.jobs.history.check.catalog import Catalog
 from neon_services.compute.jobs.history.check.comparison import Side, compare
+from neon_services.compute.jobs.history.check.hazards import hazards
 from neon_services.compute.jobs.history.check.locks import Production, judge
 from neon_services.compute.jobs.history.check.planner import Planned
-from neon_services.compute.jobs.history.check.texts import is_checked, is_foreign_key_check, names_in, preparable
+from neon_services.compute.jobs.history.check.texts import is_checked, is_foreign_key_check, preparable
 from neon_services.compute.jobs.history.check.trace import Trace, read_trace
 from neon_services.compute.jobs.history.check.wording import counted, listed, write_check
 from neon_services.compute.jobs.history.past import REACHES_HOST, Past, Progress
@@ -23,10 +24,10 @@ from neon_services.compute.jobs.history.wal_reader import WalReader
 from neon_services.compute.sessions import column, exists
 from neon_services.protocols.catalogs import HOST_ROLES
 from neon_services.protocols.migration_check import Check, CheckedTransaction, Finding, Level, Recorded, Workload
+from neon_services.protocols.query_history import FULL
 from neon_services.protocols.row_history import Order, Stretch
 
 _CALLS_MIN = 0.9
-_SHOWN_UNCHECKED = 3
 
 
 async def _logins(past: Past, order: Order, recorded: list[Recorded]) -> dict[str, str]:
@@ -59,35 +60,7 @@ async def _side(past: Past, queries: dict[str, dict[str, str]], workload: Worklo
     catalog, plans = await asyncio.gather(
         Catalog.read(past.admin), asyncio.to_thread(_plan_all, past, queries, workload.settings)
     )
-    return Side(catalog, await catalog.type_names(), plans)
-
-
-def _vanished(before: Catalog, after: Catalog) -> list[tuple[str, str]]:
-    """Return the names that a statement cannot use any more: each table's with itself, or with one of its columns."""
-    names = []
-    for key, one in before.by_name.items():
-        if one.table == one.oid and (other := after.by_name.get(key)) is None:
-            names.append((one.name, one.name))
-        elif one.table == one.oid and other is not None:
-            left = {own.name for own in other.columns if own}
-            names += [(one.name, own.name) for own in one.columns if own and own.name not in left]
-    return names
-
-
-def _unchecked(recorded: list[Recorded], workload: Workload, before: Side, after: Side, *, are_few: bool) -> list[Finding]:
-    """Report the statements that could not be planned before the migration, if it may have broken them."""
-    findings, vanished = list[Finding](), _vanished(before.catalog, after.catalog)
-    for place, one in enumerate(recorded):
-        planned, names = before.plans.get(one.statement.id), names_in(one.statement.text)
-        reason = planned.error if planned else "it is no query, or too long" if one.statement.text else "it has no text"
-        gone = [".".join(dict.fromkeys(pair)) for pair in vanished if names.issuperset(pair)]
-        if gone and one.last_seen >= workload.since:
-            details = [f"is not checked ({reason}), and may use {listed(gone)}, which the migration removes"]
-            findings.append(Finding("incomplete", "unchecked", one.statement.text, details))
-        elif not are_few and place < _SHOWN_UNCHECKED:
-            details = [f"is not checked ({reason}), and has {counted(one.calls, 'call')} by role {one.statement.role}"]
-            findings.append(Finding("note", "unchecked", one.statement.text, details))
-    return findings
+    return Side(catalog, await catalog.types(), plans)
 
 
 async def _doubts(trace: Trace, before: Side, after: Side, order: Order) -> list[Finding]:
@@ -106,7 +79,9 @@ async def _doubts(trace: Trace, before: Side, after: Side, order: Order) -> list
         text = f"only database {order.database} is checked, and the migration has changed {listed(others)}: check each by name"
         findings.append(Finding("note" if order.is_database_named else "incomplete", "unchecked", "", [text]))
     if not traced and before.catalog.by_oid.keys() == after.catalog.by_oid.keys():
-        findings.append(Finding("note", "unchecked", "", [f"no table of database {order.database} was created or altered"]))
+        findings.append(
+            Finding("note", "unchecked", "", [f"no committed transaction has created or altered a table of {order.database}"])
+        )
     return findings
 
 
@@ -156,7 +131,7 @@ async def check_migration(order: Order, pasts: list[Past], wal: list[tuple[WalRe
     findings = [finding for _, finding in transactions] + await _doubts(trace, before, after, order)
     sizes = await after.catalog.sizes({oid for one in after.plans.values() if not one.error for oid in after.scanned(one)})
     findings += (finding for one in checked for finding in compare(one, workload, before, after, sizes))
-    doubts, checked_ids = list(workload.missing), {one.statement.id for one in checked}
+    doubts = list(workload.missing)
     if workload.branch and not recorded:
         doubts.append(
             f"{workload.branch} has no recorded statement in {order.database}: name another branch, or check only the locks"
@@ -164,8 +139,9 @@ async def check_migration(order: Order, pasts: list[Past], wal: list[tuple[WalRe
     elif workload.branch and (not checked or (share is not None and share < _CALLS_MIN)):
         doubts.append(f"less than {_CALLS_MIN * 100:.0f} % of the calls could be checked: the notes say why")
     findings += (Finding("incomplete", "unchecked", "", [text]) for text in doubts)
-    unchecked = [one for one in recorded if one.statement.id not in checked_ids]
-    findings += _unchecked(unchecked, workload, before, after, are_few=(share or 0) >= _CALLS_MIN)
+    findings += hazards(recorded, workload, before, after) if workload.branch else []
+    findings += [Finding("warn", "unchecked", "", [FULL])] * workload.was_full
+    findings += (Finding("note", "unchecked", "", [text]) for text in order.notes)
 
     findings.sort(key=lambda one: get_args(Level).index(one.level))
     worst = findings[0].level if findings else "note"

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 
 from neon_services.compute.jobs.history.check.catalog import Relation
-from neon_services.compute.jobs.history.check.trace import BACKFILL_ROWS, Step, Traced
+from neon_services.compute.jobs.history.check.trace import Step, Traced
 from neon_services.compute.jobs.history.check.wording import counted, duration, listed, short, size
 from neon_services.protocols.migration_check import CheckedTransaction, Finding, Level, Recorded, TouchedTable, Workload
 
-LARGE_BYTES = 100 << 20
+LARGE_BYTES, BACKFILL_ROWS = 100 << 20, 100_000
 _POSTGRES_EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 _SHARE, _EXCLUSIVE, _ACCESS_EXCLUSIVE = 5, 7, 8
 _MODES = {_SHARE: "SHARE", 6: "SHARE ROW EXCLUSIVE", _EXCLUSIVE: "EXCLUSIVE", _ACCESS_EXCLUSIVE: "ACCESS EXCLUSIVE"}
@@ -124,14 +124,18 @@ def judge(traced: Traced, production: Production) -> tuple[CheckedTransaction, F
     for file, rows in traced.written.items():
         if (oid := production.files.get(file, 0)) in production.relations and held.work.get(oid) != "rewrote":
             written[oid] += rows
-    backfills = [f"wrote {rows:,} rows of {production.named(oid)}" for oid, rows in written.items() if rows >= BACKFILL_ROWS]
+    # Writing a tenth of a table's rows by an index takes as long as a scan.
+    swept = {oid for oid, rows in written.items() if 0 < production.relations[oid].rows <= 10 * rows}
+    is_large = sum(production.sizes[oid] for oid in swept) > LARGE_BYTES
+    large = {oid: rows for oid, rows in written.items() if rows >= BACKFILL_ROWS or (is_large and oid in swept)}
+    backfills = [f"wrote {large[oid]:,} rows of {production.named(oid)}" for oid in production.largest_first(large)[:3]]
     if not held.locks and not backfills:
         return None
     seconds = None if traced.started_us is None else round((traced.ended_us - traced.started_us) / 1e6, 3)
     victims = production.victims(held.locks)
     may_queue = not held.has_timeout and (victims or not production.workload.branch)
     level: Level = "warn" if backfills or may_queue else "note"
-    if any(production.sizes[oid] > LARGE_BYTES for oid in held.work):
+    if held.locks and sum(production.sizes[oid] for oid in held.work.keys() | swept) > LARGE_BYTES:
         level = "fail"
     if held.locks:
         details = [*_details(held, production), *backfills, *_blocked(victims, production.workload)]

@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 from psycopg import errors, pq, sql
 
-from neon_services.compute.jobs.history.check.texts import results_of_cases
+from neon_services.compute.jobs.history.check.texts import bare_results
 
 Connection = psycopg.Connection[tuple[Any, ...]]
 Node = dict[str, Any]
@@ -25,6 +25,7 @@ _OPTIONS = (
 _UNSET = "SELECT name FROM pg_catalog.pg_settings WHERE source IN ('default', 'configuration file')"
 _TEXT, _INTEGER = 25, 23
 _GUESSES_MAX = 50
+_NEXTVAL = re.compile(r"nextval\('([^']+)'::regclass\)")
 _LOCKS = """SELECT relation, mode FROM pg_catalog.pg_locks
 WHERE pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() AND relation OPERATOR(pg_catalog.>=) 16384"""
 
@@ -34,6 +35,7 @@ class Planned:
     """A statement's plan and types, or its error."""
 
     error: str = ""
+    is_unsupported: bool = False  #: the error is one of the read-only compute, which cannot plan on an unlogged table
     overcome: list[str] = field(default_factory=list)  #: the errors that a guess of a parameter's type has removed
     parameters: list[int] = field(default_factory=list)  #: the OIDs of their types
     results: list[tuple[str, int]] = field(default_factory=list)  #: the name and the type of each column
@@ -81,7 +83,7 @@ def _guess(error: psycopg.Error, query: str) -> dict[int, int]:
     if isinstance(error, errors.AmbiguousFunction):  # as in generate_series($1, $2)
         following = query[int(error.diag.statement_position or 1) - 1 :]
         return {int(number): _INTEGER for number in re.findall(r"\$(\d+)", following)[:1]}
-    return dict.fromkeys(results_of_cases(query), _INTEGER) if isinstance(error, errors.UndefinedFunction) else {}
+    return dict.fromkeys(bare_results(query), _INTEGER) if isinstance(error, errors.UndefinedFunction) else {}
 
 
 def explain(session: Connection, options: str, values: Sequence[str | None]) -> Node:
@@ -89,6 +91,14 @@ def explain(session: Connection, options: str, values: Sequence[str | None]) -> 
     arguments = sql.SQL("({})" if values else "{}").format(sql.SQL(", ").join(map(sql.Literal, values)))
     query = f"EXPLAIN (FORMAT JSON, {options}) EXECUTE {STATEMENT} {arguments.as_string(session)}"
     return dict(session.execute(query.encode()).fetchall()[0][0][0]["Plan"])
+
+
+def _denied_sequence(session: Connection, plan: Node) -> str:
+    """Return the error for a default that takes its value from a sequence of others. Only execution would find it."""
+    for name in {name for node in nodes_of(plan) for value in node.get("Output", ()) for name in _NEXTVAL.findall(value)}:
+        if not session.execute("SELECT pg_catalog.has_sequence_privilege(%s, 'USAGE, UPDATE')", [name]).fetchall()[0][0]:
+            return f"permission denied for sequence {name}"
+    return ""
 
 
 def plan(session: Connection, query: str, values: Sequence[str | None] | None = None) -> Planned:
@@ -104,12 +114,14 @@ def plan(session: Connection, query: str, values: Sequence[str | None] | None = 
                 names = [(shape.fname(at) or b"").decode(errors="replace") for at in range(shape.nfields)]
                 planned.results = [(name, shape.ftype(at)) for at, name in enumerate(names)]
                 planned.plan = explain(session, "VERBOSE", [None] * shape.nparams if values is None else values)
-                planned.locks, planned.error = session.execute(_LOCKS).fetchall(), ""  # type: ignore[assignment]
+                planned.locks = session.execute(_LOCKS).fetchall()  # type: ignore[assignment]
+                planned.error = _denied_sequence(session, planned.plan)
             break
         except psycopg.Error as error:
             if session.broken:
                 raise
             planned.error, more = error.diag.message_primary or str(error), _guess(error, query)
+            planned.is_unsupported = "unlogged relations during recovery" in planned.error
             if more.keys() <= guesses.keys():
                 break
             guesses |= more

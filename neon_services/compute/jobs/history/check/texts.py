@@ -74,10 +74,12 @@ def preparable(text: str) -> str | None:
     return joined([part._replace(text=names[int(part.text[1:])]) if part.kind == "parameter" else part for part in parts])
 
 
-def results_of_cases(query: str) -> list[int]:
-    """Return the numbers of the parameters that follow THEN or ELSE."""
+def bare_results(query: str) -> list[int]:
+    """Return the numbers of the parameters that follow THEN, ELSE or SELECT, which Postgres takes for text."""
     pairs = itertools.pairwise(tokens(query))
-    return [int(part.text[1:]) for before, part in pairs if part.kind == "parameter" and before.key in ("then", "else")]
+    return [
+        int(part.text[1:]) for before, part in pairs if part.kind == "parameter" and before.key in ("then", "else", "select")
+    ]
 
 
 def names_in(text: str) -> set[str]:

@@ -23,7 +23,7 @@ from neon_services.wal.records import WalBatch
 
 _MESSAGE, _PREFIX = struct.Struct("<I4xQQ"), b"neon-trace\0"
 _STANDBY_LOCK, _LOCK = 0x00, struct.Struct("<4xIII")
-BACKFILL_ROWS = 100_000
+_ROWS_MIN = 1000  # fewer are no backfill, however wide they are
 
 
 @dataclass(slots=True)
@@ -114,7 +114,7 @@ async def read_trace(readers: list[tuple[WalReader, Stretch]], database: int, ca
             rows, is_catalog = np.sum([writes[name] for name in COUNTS], axis=0), np.isin(writes["file"], list(catalogs))
             for xid in listener.locked.keys() & set(writes["xid"][is_catalog].tolist()):  # vacuum locks too, but writes none
                 trace.exclusive |= listener.locked[xid]
-            wanted = ~is_catalog & (rows > 0) & ((rows >= BACKFILL_ROWS) | np.isin(writes["xid"], list(listener.by_xid)))
+            wanted = ~is_catalog & (rows > 0) & ((rows >= _ROWS_MIN) | np.isin(writes["xid"], list(listener.by_xid)))
             for (xid, lsn, time_us, file), count in zip(
                 writes[wanted][["xid", "lsn", "time_us", "file"]].tolist(), rows[wanted].tolist(), strict=True
             ):

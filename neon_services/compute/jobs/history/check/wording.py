@@ -44,7 +44,7 @@ def _groups(findings: list[Finding]) -> list[list[Finding]]:
     """Group the findings on statements by their cause, because one dropped column can break dozens."""
     groups = defaultdict[object, list[Finding]](list)
     for place, one in enumerate(findings):
-        is_shared = one.kind in ("error", "types", "plan")
+        is_shared = one.kind not in ("lock", "backfill")
         groups[(one.level, one.details[0].partition("; ")[0]) if is_shared else place].append(one)
     return list(groups.values())
 
