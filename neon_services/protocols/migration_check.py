@@ -29,6 +29,7 @@ class Workload(Struct):
     since: int = 0  #: a statement that has last run before this time causes a warning at most
     seconds: int = 1  #: for which the calls were counted
     missing: list[str] = []  #: why statements may be missing
+    is_parent: bool = True  #: the checked history begins with this branch's data
     was_full: bool = False  #: pg_stat_statements may have evicted rare statements before they were recorded
     settings: dict[str, str] = {}  #: of the branch's planner
 

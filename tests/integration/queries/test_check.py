@@ -148,6 +148,7 @@ def test_a_new_required_column_fails_the_insertions_unless_something_fills_it(sh
     )
     without = "alter table users alter team drop default"
     assert (levels(), levels(without), levels(without, trigger)) == ([], ["fail"], ["warn"])
+    assert levels(without, trigger.replace("new.team", "new.fax")) == ["fail"]
 
 
 def test_the_queries_of_a_deferred_foreign_key_are_blocked_but_never_broken(shop):
@@ -224,8 +225,9 @@ def test_partitions_add_up_and_an_update_by_an_index_counts(shop):
         "insert into parts select g, repeat('x', 700) from generate_series(1, 15000) g; analyze parts",
     )
     update = "set enable_seqscan = off; update parts set pad = '' where id > 0"
-    result = check(shop, "create index on parts (pad)", f"alter table parts add a int; {update}", update)
-    assert [own["level"] for own in result["transactions"]] == ["fail", "fail", "warn"]
+    fill = "lock users; create table new with (fillfactor = 10) as select repeat('x', 700) from generate_series(1, 15000)"
+    result = check(shop, "create index on parts (pad)", f"alter table parts add a int; {update}", update, fill)
+    assert [own["level"] for own in result["transactions"]] == ["fail", "fail", "fail", "warn"]
 
 
 def test_a_backfill_warns_and_an_empty_migration_does_not(shop):
@@ -305,6 +307,8 @@ def test_a_key_for_staging_sees_production_only_if_the_project_shares_it(shop):
     assert ask(shop, "check", branch, key, locks_only=True)["check"]["verdict"] == "pass"
     shop.api("PATCH", shop.path, {"project": {"settings": {"share_statements_with_branches": True}}})
     assert ask(shop, "check", branch, key)["check"]["verdict"] == "fail"
+    stacked = ask(shop, "check", shop.make_branch("stacked", parent_id=branch), key)["check"]["text"]
+    assert "WARN  insert into users (email, fax)" in stacked and "what its parent pr has changed" in stacked
     assert shop.refused("POST", f"{shop.of(branch)}/history/check", {"statements_of": shop.make_branch("b")}, key)[0] == 403
 
 

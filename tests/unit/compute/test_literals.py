@@ -53,6 +53,10 @@ def test_what_is_no_value_stays(text, expected):
         ("select timestamp with time zone $1 at time zone $2", "select CAST($1 AS timestamp with time zone) at time zone $2"),
         ("select extract($1 from a) from t where b = -$2", "select extract(epoch from a) from t where b =$1"),
         ('DECLARE "c" NO SCROLL CURSOR WITH HOLD FOR SELECT $1', "SELECT $1"),
+        (
+            "select f($1, a), $2 from t group by f($3, a) order by f($4, a)",
+            "select f($2, a), $1 from t group by f($2, a) order by f($2, a)",
+        ),
         ("prepare p (int) as select $1", "select $1"),
         ("copy t to stdout", None),
         ("select a, …", None),

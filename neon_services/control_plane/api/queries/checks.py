@@ -89,6 +89,7 @@ class CheckHandlers:
             source, project = self._source(request, jobs, body.statements_of), jobs.state.project(jobs.project_id)
             order.workload = await self._workload(jobs, source, order.database)
             if not body.since and (parent := project.branch(jobs.branch_id).parent) not in ("", None, source):
+                order.workload.is_parent = False
                 order.notes = [
                     f"what its parent {project.branch(parent).name} has changed before this branch began is not checked"
                 ]

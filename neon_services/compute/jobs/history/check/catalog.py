@@ -6,6 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from neon_services.compute.jobs.history.check.planner import Node
+from neon_services.compute.jobs.history.check.texts import names_in
 from neon_services.compute.sessions import Session, column
 
 _RELATIONS = """
@@ -103,6 +104,11 @@ class Catalog:
     def of(self, node: Node) -> Relation | None:
         """Return the table that a node of a plan reads or writes."""
         return self.by_name.get((node.get("Schema", ""), node.get("Relation Name", "")))
+
+    def may_fill(self, table: Relation, name: str) -> bool:
+        """Return whether a trigger may give a column its value. That of an extension, or in another language, may."""
+        bodies = [one.body for one in self.routines if table.name in one.trigger_tables]
+        return table.has_insert_trigger and not (bodies and all(body and name not in names_in(body) for body in bodies))
 
     async def sizes(self, oids: set[int]) -> dict[int, int]:
         rows = await (await self.session.execute(_SIZES, [list(oids)])).fetchall()

@@ -97,7 +97,8 @@ async def _transactions(
     for one in checked:
         for oid, mode in before.plans[one.statement.id].locks:
             users[oid].append((one, mode))
-    production = Production(before.catalog.by_oid, await before.catalog.sizes(oids), files, workload, users)
+    created = await after.catalog.sizes(oids - before.catalog.by_oid.keys())
+    production = Production(before.catalog.by_oid, await before.catalog.sizes(oids), created, files, workload, users)
     judged = filter(None, (judge(one, production) for one in trace.transactions))
     return sorted(judged, key=lambda pair: (get_args(Level).index(pair[0].level), -pair[0].locked_seconds))
 

@@ -117,10 +117,8 @@ def compare(recorded: Recorded, workload: Workload, before: Side, after: Side, s
     known = before.omitted(old, text)
     for name, table in after.omitted(new, text).items():
         problem = f"inserts no value into {table.label}.{name}, which is NOT NULL without a default"
-        problem += ", unless a trigger fills it" * table.has_insert_trigger
-        found.append(
-            ("warn" if table.has_insert_trigger else broken, "error", [f"{problem}; {last_run}"] * (name not in known))
-        )
+        problem += ", unless a trigger fills it" * (may_fill := after.catalog.may_fill(table, name))
+        found.append(("warn" if may_fill else broken, "error", [f"{problem}; {last_run}"] * (name not in known)))
     ambiguous = [f"{one}, unless the client sends typed values" for one in new.overcome if one not in old.overcome]
     unfit, changes = _changed_types(old, new, before, after)
     found += [("incomplete" if is_in_use else "warn", "types", unfit), ("warn", "types", ambiguous + changes)]

@@ -45,8 +45,13 @@ def _of_statements(recorded: list[Recorded], workload: Workload, before: Side, a
         if old is None or old.error:
             reason = old.error if old else "it is no query, or too long" if one.statement.text else "it has no text"
             if not (doubt := _may_use(names, vanished)):
+                is_foreign = not workload.is_parent and level == "incomplete" and "does not exist" in reason
+                text = (
+                    f"is not checked: {reason}"
+                    + f", so the branch began with another schema than {workload.branch}'s" * is_foreign
+                )
                 yield Finding(
-                    "note", "unchecked", one.statement.text, [f"is not checked: {reason}; {counted(one.calls, 'call')}"]
+                    "warn" if is_foreign else "note", "unchecked", one.statement.text, [f"{text}; {counted(one.calls, 'call')}"]
                 )
             problems += [f"is not checked ({reason}), and {doubt}"] * bool(doubt)
         elif new is not None and not new.error:

@@ -19,7 +19,7 @@ _SHARE, _EXCLUSIVE, _ACCESS_EXCLUSIVE = 5, 7, 8
 _MODES = {_SHARE: "SHARE", 6: "SHARE ROW EXCLUSIVE", _EXCLUSIVE: "EXCLUSIVE", _ACCESS_EXCLUSIVE: "ACCESS EXCLUSIVE"}
 #: For each lock that a query takes, the weakest of those modes that it waits for.
 _WAITS_FOR = {"AccessShareLock": _ACCESS_EXCLUSIVE, "RowShareLock": _EXCLUSIVE, "RowExclusiveLock": _SHARE}
-_SHOWN_VICTIMS = 3
+_SHOWN_VICTIMS, _FILLING_ROWS = 3, 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +28,7 @@ class Production:
 
     relations: dict[int, Relation]
     sizes: dict[int, int]
+    created: dict[int, int]  #: the final sizes of the tables that the migration has made
     files: dict[int, int]  #: the relation of each file, before or after
     workload: Workload
     users: dict[int, list[tuple[Recorded, str]]]  #: by relation, the statements that lock it, with their modes
@@ -129,13 +130,16 @@ def judge(traced: Traced, production: Production) -> tuple[CheckedTransaction, F
     is_large = sum(production.sizes[oid] for oid in swept) > LARGE_BYTES
     large = {oid: rows for oid, rows in written.items() if rows >= BACKFILL_ROWS or (is_large and oid in swept)}
     backfills = [f"wrote {large[oid]:,} rows of {production.named(oid)}" for oid in production.largest_first(large)[:3]]
+    filled = {production.files.get(file, 0) for file, rows in traced.written.items() if rows >= _FILLING_ROWS}
+    if (filled_bytes := sum(production.created.get(oid, 0) for oid in filled)) > LARGE_BYTES and held.locks:
+        backfills.append(f"filled new tables ({size(filled_bytes)})")
     if not held.locks and not backfills:
         return None
     seconds = None if traced.started_us is None else round((traced.ended_us - traced.started_us) / 1e6, 3)
     victims = production.victims(held.locks)
     may_queue = not held.has_timeout and (victims or not production.workload.branch)
     level: Level = "warn" if backfills or may_queue else "note"
-    if held.locks and sum(production.sizes[oid] for oid in held.work.keys() | swept) > LARGE_BYTES:
+    if held.locks and filled_bytes + sum(production.sizes[oid] for oid in held.work.keys() | swept) > LARGE_BYTES:
         level = "fail"
     if held.locks:
         details = [*_details(held, production), *backfills, *_blocked(victims, production.workload)]

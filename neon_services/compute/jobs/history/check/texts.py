@@ -2,6 +2,7 @@
 
 import itertools
 import re
+from collections.abc import Iterator
 
 from neon_services.compute.queries.literals import Token, joined, tokens
 
@@ -63,12 +64,36 @@ def _with_casts(parts: list[Token]) -> list[Token]:
     return result
 
 
+def _calls(parts: list[Token]) -> Iterator[tuple[int, int]]:
+    """Yield the range of each call of a function."""
+    starts = list[int]()
+    for place, part in enumerate(parts):
+        if part.key == "(":
+            starts.append(place - 1)
+        elif part.key == ")" and starts and (start := starts.pop()) >= 0 and parts[start].kind == "word":
+            yield start, place + 1
+
+
+def _with_shared_groups(parts: list[Token]) -> list[Token]:
+    """Give a call in GROUP BY the same parameters wherever it is repeated, as date_trunc('day', t) had the same literal."""
+    keys = ["$" if part.kind == "parameter" else part.key for part in parts]
+    if "group" not in keys:
+        return parts
+    calls, first = list(_calls(parts)), keys.index("group")
+    last = next((at for at in range(first, len(keys)) if keys[at] in ("having", "order", "limit")), len(keys))
+    grouped = {tuple(keys[start:end]): parts[start:end] for start, end in calls if first < start < last}
+    for start, end in calls:
+        if same := grouped.get(tuple(keys[start:end])):
+            parts[start + 1 : end] = same[1:]
+    return parts
+
+
 def preparable(text: str) -> str | None:
     """Return the query in a statement, with its parameters numbered without a hole. None if it has none, or is cut off."""
     parts = list(tokens(text))
     if not parts or parts[-1].text.endswith("…") or not (parts := _query_in(parts)) or parts[0].key not in _QUERIES:
         return None
-    parts = list(tokens(joined(_with_casts(parts))))
+    parts = _with_shared_groups(list(tokens(joined(_with_casts(parts)))))
     numbers = sorted({int(part.text[1:]) for part in parts if part.kind == "parameter"})
     names = {number: f"${place}" for place, number in enumerate(numbers, 1)}
     return joined([part._replace(text=names[int(part.text[1:])]) if part.kind == "parameter" else part for part in parts])
