@@ -33,7 +33,8 @@ class PostgresMajor:
     origins_setting: str = "max_replication_slots"  #: the setting that limits replication origins
     locks_per_transaction: int = 64  #: the default of max_locks_per_transaction
     initdb_enables_checksums: bool = False  #: unless told not to; pages made by WAL redo have none
-    statement_entry: tuple[int, int] = (360, 344)  #: the size of pg_stat_statements' pgssEntry, and the offset of query_len
+    #: In the file of pg_stat_statements: the size of the header, that of a pgssEntry, and the offset of its query_len.
+    statement_file: tuple[int, int, int] = (12, 360, 344)
     refused_settings: str = "^$"  #: a regular expression for each ``name=value`` that only older majors accept
 
 
@@ -50,7 +51,7 @@ MAJORS[17] = replace(
     prepared_xid_size=8,
     has_wal_summaries=True,
     has_transaction_timeout=True,
-    statement_entry=(408, 376),
+    statement_file=(12, 408, 376),
 )
 MAJORS[18] = replace(
     MAJORS[17],
@@ -61,7 +62,7 @@ MAJORS[18] = replace(
     class_has_all_frozen=True,
     origins_setting="max_active_replication_origins",
     initdb_enables_checksums=True,
-    statement_entry=(432, 400),
+    statement_file=(12, 432, 400),
 )
 MAJORS[19] = replace(
     MAJORS[18],
@@ -73,7 +74,7 @@ MAJORS[19] = replace(
     multixact_offset_size=8,
     decodes_on_demand=True,
     locks_per_transaction=128,
-    statement_entry=(448, 416),
+    statement_file=(16, 448, 416),
     refused_settings="^escape_string_warning=|^standard_conforming_strings=(of|f|n|0)",
 )
 #: The newest major that has passed its tests on a final release. New clusters are offered this one.

@@ -36,9 +36,9 @@ UNION ALL SELECT oid, rolname, true, NOT rolsuper FROM pg_authid WHERE oid = ANY
 
 def _saved_totals(file: BinaryIO, major: int) -> _Totals:
     """Parse the file that pg_stat_statements writes at a clean stop. Raises ValueError, struct.error."""
-    (size, length_at), totals = postgres_major(major).statement_entry, _Totals()
+    (position, size, length_at), totals = postgres_major(major).statement_file, _Totals()
     with file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        (version, count), position = _HEADER.unpack_from(content), _HEADER.size
+        version, count = _HEADER.unpack_from(content)
         if version != 100 * major:  # Postgres discards it
             return {}
         for _ in range(count):

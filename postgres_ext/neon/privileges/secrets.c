@@ -61,6 +61,22 @@ has_password_value(const char *text)
 	return has_connection_secret(text);
 }
 
+/* Whether the word is only a column in the first select list, as in an ORM's cursor over its users. */
+static bool
+only_selects_password(const char *text)
+{
+	const char *end = text + strcspn(text, "('$/-");
+
+	for (const char *at = text; (at = strcasestr(at, "password")) != NULL;)
+	{
+		at += strlen("password");
+		at += strspn(at, "\" \n");
+		if (at > end || (*at != ',' && pg_strncasecmp(at, "from ", strlen("from ")) != 0))
+			return false;
+	}
+	return true;
+}
+
 /* pg_stat_statements replaces the constants of a query, but stores a utility statement as it is. */
 static bool
 is_secret(const Query *query, const char *text)
@@ -71,7 +87,8 @@ is_secret(const Query *query, const char *text)
 							IsA(utility, CreateSubscriptionStmt) ||
 							(IsA(utility, AlterSubscriptionStmt) && ((const AlterSubscriptionStmt *) utility)->conninfo != NULL)))
 		return true;
-	if (utility != NULL || (IsTransactionState() && (superuser() || superuser_arg(GetSessionUserId()))))
+	if ((utility != NULL && !(IsA(utility, DeclareCursorStmt) && only_selects_password(text))) ||
+		(IsTransactionState() && (superuser() || superuser_arg(GetSessionUserId()))))
 		return may_hold_password(text);
 	return has_connection_secret(text);	/* the constants stay if the statement's entry is evicted while it runs */
 }

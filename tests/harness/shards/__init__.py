@@ -129,7 +129,7 @@ _SESSIONS_AND_ROWS = (
         f"tests/integration/{name}.py"
         for name in ("sessions/test_state", "sessions/test_protocol", "sessions/test_pools", "rows/test_history")
     )
-    + " tests/integration/queries"
+    + " tests/integration/queries/test_history.py tests/integration/queries/test_check.py"
 )
 _SMOKE_FILES = "$(grep -rl --include=*.py mark.smoke tests/integration)"
 _APPLICATIONS = "tests.oracles.applications pytest -q tests/oracles/applications"

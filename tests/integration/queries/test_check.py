@@ -155,7 +155,8 @@ def test_the_queries_of_a_deferred_foreign_key_are_blocked_but_never_broken(shop
     shop.sql("create table carts (item int references items deferrable initially deferred)", "insert into carts values (1)")
     result = check(shop, "alter table items rename id to number")
     assert sorted(one[1].split()[0] for one in findings(result, "fail")) == ["select", "update"]  # and not the key's SELECT
-    assert "likewise 1 other statement" in result["text"] and "blocks 4 statements" in result["text"]
+    victims = 3 + (shop.whole.major < 19)  # from 19 on, that check needs no query
+    assert "likewise 1 other statement" in result["text"] and f"blocks {victims} statements" in result["text"]
 
 
 _SUBTLE = """

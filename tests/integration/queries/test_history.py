@@ -179,6 +179,18 @@ def test_recording_writes_no_wal_and_keeps_no_endpoint_awake(shop):
     assert shop.sql("show neon.statements") == [("",)]
 
 
+def test_a_cursor_that_only_selects_a_password_is_recorded(shop):
+    cursor = "declare c cursor for select {} from logins {}"
+    shop.sql("create table logins (id int, password text)")
+    for parts in (
+        ('id, "password"', "where id = 1"),
+        ("id", "where password in ('secret')"),
+        ("concat(password, 'secret')", ""),
+    ):
+        shop.sql("begin", cursor.format(*parts), "commit")
+    assert [text for text in calls(shop) if "declare" in text] == [cursor.format('id, "password"', "where id = $1")]
+
+
 def test_a_text_in_another_encoding_hides_no_other(shop):
     shop.sql("create database bytes encoding 'SQL_ASCII' locale 'C' template template0", role="root")
     with psycopg.connect(shop.conninfo(database="bytes"), client_encoding="SQL_ASCII") as session:

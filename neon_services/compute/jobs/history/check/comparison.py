@@ -89,7 +89,7 @@ def _execution_error(old: Planned, new: Planned, before: Side, after: Side) -> s
     return ""
 
 
-def _lost_indexes(old: Planned, new: Planned, before: Side, after: Side, sizes: dict[int, int]) -> list[str]:
+def _lost_indexes(old: Planned, new: Planned, before: Side, after: Side, sizes: dict[int, int], text: str) -> list[str]:
     used, now, scanned = before.indexes(old), after.indexes(new), {one.label for one in before.scanned(old).values()}
     lost = [one for one in after.scanned(new).values() if one.label in used.keys() - scanned and sizes[one.oid] >= _SCAN_BYTES]
     details = [f"used {listed(used[one.label])}, and now scans {one.label} ({size(sizes[one.oid])})" for one in lost[:3]]
@@ -99,8 +99,9 @@ def _lost_indexes(old: Planned, new: Planned, before: Side, after: Side, sizes: 
     for one in lost:
         earlier = before.catalog.by_oid.get(one.oid)
         pairs = zip(earlier.columns if earlier else (), one.columns, strict=False)
-        if any(own and other and own.has_statistics and not other.has_statistics for own, other in pairs):
-            details.append(f"this is uncertain, because {one.label} has lost statistics: end the migration with ANALYZE")
+        unknown = {other.name for own, other in pairs if own and other and own.has_statistics and not other.has_statistics}
+        if unknown & names_in(text) or all((one.schema, name) in after.catalog.by_name for name in used[one.label]):
+            details.append(f"this may pass with new statistics: end the migration with VACUUM ANALYZE {one.label}")
     return details
 
 
@@ -122,5 +123,5 @@ def compare(recorded: Recorded, workload: Workload, before: Side, after: Side, s
     ambiguous = [f"{one}, unless the client sends typed values" for one in new.overcome if one not in old.overcome]
     unfit, changes = _changed_types(old, new, before, after)
     found += [("incomplete" if is_in_use else "warn", "types", unfit), ("warn", "types", ambiguous + changes)]
-    found.append(("warn", "plan", _lost_indexes(old, new, before, after, sizes)))
+    found.append(("warn", "plan", _lost_indexes(old, new, before, after, sizes, text)))
     return [Finding(level, kind, text, details) for level, kind, details in found if details]
