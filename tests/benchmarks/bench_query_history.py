@@ -41,7 +41,7 @@ def recording(whole, project, seconds):
     pgbench = whole.binary("pgbench")
     subprocess.run([pgbench, "-iq", "-s", "10", project.conninfo()], check=True, capture_output=True)
     sessions = [pid for (pid,) in project.sql("select pid from pg_stat_activity where application_name = 'compute_ctl'")]
-    pids = [*sessions, parent(parent(sessions[0])), whole.control.agent.pid]
+    pids = [*sessions, parent(parent(sessions[0])), whole.control.agent.popen.pid]
     for name, options in (("pgbench", []), ("pgbench -S", ["-S"])):
         before = sum(map(cpu_s, pids)), machine_cpu_s()
         command = [pgbench, "-n", "-c", "16", "-T", str(seconds), *options, project.conninfo()]

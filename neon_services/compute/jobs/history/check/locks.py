@@ -126,7 +126,7 @@ def judge(traced: Traced, production: Production) -> tuple[CheckedTransaction, F
         if (oid := production.files.get(file, 0)) in production.relations and held.work.get(oid) != "rewrote":
             written[oid] += rows
     # Writing a tenth of a table's rows by an index takes as long as a scan.
-    swept = {oid for oid, rows in written.items() if 0 < production.relations[oid].rows <= 10 * rows}
+    swept = {oid for oid, rows in written.items() if 100 < production.relations[oid].rows <= 10 * rows}
     is_large = sum(production.sizes[oid] for oid in swept) > LARGE_BYTES
     large = {oid: rows for oid, rows in written.items() if rows >= BACKFILL_ROWS or (is_large and oid in swept)}
     backfills = [f"wrote {large[oid]:,} rows of {production.named(oid)}" for oid in production.largest_first(large)[:3]]
