@@ -14,6 +14,9 @@
 /* ---- utility.c: statements that would copy files behind the storage manager */
 extern void neon_install_utility_hook(void);
 
+/* ---- admin_database.c: the database postgres can be dropped and created, and yet always exists */
+extern bool neon_run_admin_database_statement(const NeonUtility *call, const Node *statement);
+
 /* ---- ddl_trace.c: the WAL says which strong locks a transaction has held */
 extern void neon_define_ddl_lock_timeout(void);
 extern void neon_trace_ddl(void);

@@ -177,7 +177,8 @@ run_statement(const NeonUtility *call)
 	{
 		if (IsA(statement, ExplainStmt))
 			neon_explain(call, (ExplainStmt *) statement);
-		else if (!neon_run_role_statement(call, statement) && !neon_run_publication_statement(call, statement) &&
+		else if (!neon_run_admin_database_statement(call, statement) && !neon_run_role_statement(call, statement) &&
+				 !neon_run_publication_statement(call, statement) &&
 				 !neon_run_extension_statement(call, statement) && !neon_run_event_trigger_statement(call, statement) &&
 				 !neon_run_drain_statement(statement) && !neon_run_seal_statement(statement))
 			neon_run_utility(call, statement);

@@ -73,8 +73,10 @@ neon_keep_essentials(const Node *statement)
 {
 	ListCell   *cell;
 
-	if (IsA(statement, DropdbStmt))
+	if (IsA(statement, DropdbStmt) && !superuser())	/* for a superuser, admin_database.c replaces it */
 		keep_database(((const DropdbStmt *) statement)->dbname, "drop");
+	else if (IsA(statement, CreatedbStmt) && turns_off(((const CreatedbStmt *) statement)->options, "allow_connections"))
+		keep_database(((const CreatedbStmt *) statement)->dbname, "disallow connections to");
 	else if (IsA(statement, AlterDatabaseStmt))
 	{
 		const AlterDatabaseStmt *alter = (const AlterDatabaseStmt *) statement;

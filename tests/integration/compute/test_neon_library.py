@@ -146,7 +146,7 @@ def test_not_even_a_superuser_removes_what_compute_ctl_logs_in_with(compute: Dat
             session.execute("alter role current_user nologin")
         session.execute("create role dba superuser; set session authorization dba")
         for statement in (
-            "drop database postgres with (force)",
+            "create database postgres allow_connections false",
             "alter database postgres rename to elsewhere",
             "alter database postgres allow_connections false",
             "alter database postgres with allow_connections = 0",
@@ -161,6 +161,23 @@ def test_not_even_a_superuser_removes_what_compute_ctl_logs_in_with(compute: Dat
         session.execute("alter role cloud_admin login password null")
         session.execute("alter database template1 allow_connections false")
         session.execute("alter role dba nologin nosuperuser")
+
+
+def test_a_superuser_replaces_the_database_postgres_which_always_exists(compute: Database) -> None:
+    compute.start()
+    compute.query("create table old ()")
+    with compute.connect() as inside, compute.connect("other") as session:
+        with pytest.raises(psycopg.errors.ObjectInUse, match="currently open"):
+            inside.execute("drop database postgres")
+        with pytest.raises(psycopg.errors.ActiveSqlTransaction), session.transaction():
+            session.execute("drop database postgres with (force)")
+        assert inside.execute("table old").fetchall() == []
+        session.execute("drop database postgres with (force)")
+        assert compute.query("select to_regclass('old')") == [(None,)]
+        session.execute("create database postgres template template0 locale 'C'")
+        with pytest.raises(psycopg.errors.DuplicateDatabase):
+            session.execute("create database postgres")
+    assert compute.query("select datname, datcollate from pg_database where datname ~ 'postgres'") == [("postgres", "C")]
 
 
 def test_alter_system_is_followed_by_a_commit_record(compute: Database) -> None:
