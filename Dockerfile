@@ -7,6 +7,7 @@ ARG MAJOR=17
 ARG PGDG_URL=https://apt.postgresql.org/pub/repos/apt
 ARG PGDG_KEY=
 ENV PG_MAJOR=$MAJOR
+# libnss-myhostname resolves the names below db.localhost, which the API's connection strings have.
 # initdb refuses a user without a name, and libnss-unknown gives one to any user ID. No user can be added after it.
 RUN groupadd --system --gid 999 postgres && useradd --system --uid 999 --gid 999 --home-dir /var/lib/postgresql postgres \
  && mkdir -p /etc/postgresql-common && echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.conf \
@@ -19,7 +20,7 @@ RUN groupadd --system --gid 999 postgres && useradd --system --uid 999 --gid 999
       && apt-get update --error-on=any; \
     fi \
  && apt-get install --yes --no-install-recommends postgresql-$PG_MAJOR postgresql-$PG_MAJOR-pgvector \
-      $([ "$PG_MAJOR" -lt 18 ] || echo postgresql-$PG_MAJOR-jit) pgbouncer python3 locales ca-certificates tini \
+      $([ "$PG_MAJOR" -lt 18 ] || echo postgresql-$PG_MAJOR-jit) pgbouncer python3 locales ca-certificates tini libnss-myhostname \
  && apt-get install --yes libnss-unknown \
  && echo 'en_US.UTF-8 UTF-8' >/etc/locale.gen && locale-gen \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* /var/cache/debconf/*-old /etc/ssl/private/ssl-cert-snakeoil.key \
@@ -57,11 +58,12 @@ RUN /opt/neon/bin/pip install --no-cache-dir --no-deps --no-build-isolation . \
 FROM server
 COPY --from=build /opt/neon /opt/neon
 COPY tools/container-entrypoint /usr/local/bin/
-RUN mkdir /docker-entrypoint-initdb.d && mkdir -m 777 /etc/neon-local \
+RUN ln -s container-entrypoint /usr/local/bin/docker-entrypoint.sh && ln -s usr/local/bin/container-entrypoint /docker-entrypoint.sh \
+ && mkdir /docker-entrypoint-initdb.d && mkdir -m 777 /etc/neon-local \
  && ln -s /var/lib/postgresql/data/neon/pgpass /etc/neon-local/pgpass
 # With PGHOST and PGPASSFILE, psql and pg_isready work in the container without further arguments.
 ENV PATH=/opt/neon/bin:/usr/lib/postgresql/$PG_MAJOR/bin:/usr/local/bin:/usr/sbin:/usr/bin NEON_LIB_DIR=/opt/neon/libraries \
-    LANG=en_US.utf8 PGDATA=/var/lib/postgresql/data PGHOST=127.0.0.1 PGPASSFILE=/etc/neon-local/pgpass
+    LANG=en_US.utf8 PGDATA=/var/lib/postgresql/data PGHOST=127.0.0.1 PGPASSFILE=/etc/neon-local/pgpass NEON_IN_CONTAINER=yes
 # The first start then needs no initdb. Each project still gets a system identifier and a nonce of its own.
 RUN python -m neon_services.pageserver.tenants.bootstrap /usr/lib/postgresql/$PG_MAJOR/bin $PG_MAJOR
 EXPOSE 5432 4480

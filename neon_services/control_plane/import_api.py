@@ -5,6 +5,7 @@ purged. So clients never see half an import, and discarding an import never dele
 """
 
 import hashlib
+import re
 import secrets
 import time
 from collections.abc import Awaitable, Callable
@@ -24,6 +25,7 @@ from neon_services.control_plane.api.imports import (
     free_owner_name,
     libraries_to_preload,
 )
+from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.api.settings import apply_settings, defaults_of
 from neon_services.control_plane.nodes.attachments import Attachments, pageserver_url
@@ -32,6 +34,7 @@ from neon_services.control_plane.state.catalogs import SYSTEM_DATABASES, catalog
 from neon_services.control_plane.state.configuration import settings_of
 from neon_services.control_plane.state.drafts import make_draft
 from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.limits import is_harmless
 from neon_services.control_plane.state.model import Branch, Endpoint, Missing, Project, Refused, State
 from neon_services.control_plane.state.passwords import take_over
 from neon_services.control_plane.state.placement import NoRoom, choose_pageserver
@@ -82,6 +85,7 @@ class ImportApi:
             web.post("/control/v1/import/finish", _handler(self.finish)),
             web.post("/control/v1/import/discard", _handler(self.discard)),
             web.get("/control/v1/timeline/{timeline}/settings", _handler(self.settings, dict)),
+            web.put("/control/v1/project/{project}/custom_settings", _handler(self.custom_settings, dict[str, str])),
             web.post("/control/v1/timeline/{timeline}/verify_end", _handler(self.verified_end, dict)),
             web.post("/control/v1/follow", _handler(follow.create, FollowBody)),
             web.get("/control/v1/follow/{project}", _handler(status, dict)),
@@ -163,6 +167,24 @@ class ImportApi:
                 found = settings_of(project, project.endpoints.get(project.primary_of(branch_id) or "", new))
                 return {name: value for name, value in found.items() if changes_answers(name)}
         return {}
+
+    async def custom_settings(self, project_id: str, settings: dict[str, str]) -> dict[str, str]:
+        """Give the default branch those of these settings that have a prefix and that the public API refuses.
+
+        This is for the operator of ``neon-local``, who is the superuser anyway. Return the other settings.
+        """
+
+        def is_custom(name: str) -> bool:
+            return bool(re.fullmatch(r"(?!neon\.)[a-z_]\w*(\.[a-z_]\w*)+", name, re.ASCII)) and not is_harmless(name)
+
+        def change(state: State) -> None:
+            project = state.project(project_id)
+            branch = project.branch(project.default_branch())
+            kept = {name: value for name, value in branch.inherited_settings.items() if not is_custom(name)}
+            branch.inherited_settings = kept | {name: value for name, value in settings.items() if is_custom(name)}
+
+        await configure(self._services, project_id, "set custom settings", change)
+        return {name: value for name, value in settings.items() if not is_custom(name)}
 
     async def verified_end(self, timeline: str, _: object) -> dict[str, str]:
         """Return the last LSN at which a logical follower's data equal a state of its source, or "" for any other timeline.

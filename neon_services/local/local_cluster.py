@@ -74,7 +74,9 @@ class LocalCluster(Cluster):
         self.control.proxy.argv += [f"--control-plane={self.control.url}", f"--local-web={services.HOST}:{ports['console']}"]
         self.control_plane_port = self.control.port
         self._wanted, self._host = wanted, services.HOST
-        self._default = DefaultProject(self.control, wanted) if wanted is not None or (data / RECORD).exists() else None
+        self._default = (
+            DefaultProject(self.control, wanted, self.major) if wanted is not None or (data / RECORD).exists() else None
+        )
         if listen != services.HOST:
             self._listen_on(listen)
         if wanted is not None and wanted.public_port:
@@ -179,7 +181,7 @@ class LocalCluster(Cluster):
         self._start(self.control.proxy)
         self.control.wait_for(self.control.proxy)
         self.uri = default.uri(self._address("proxy"))
-        print(READY)
+        print(READY, file=sys.stderr)
 
     def _address(self, service: str) -> str:
         return Address(self._host, self.state.ports[service]).netloc

@@ -36,7 +36,8 @@ def _own_directory(variable: str, in_home: str, of_root: str) -> Path:
     return Path(os.environ.get(variable) or (of_root if os.geteuid() == 0 else in_home)).expanduser() / "neon-local"
 
 
-DEFAULT_DATA = REPOSITORY / ".cache" / "local" if IN_CLONE else _own_directory("XDG_DATA_HOME", "~/.local/share", "/var/lib")
+_OWN_DATA = REPOSITORY / ".cache" / "local" if IN_CLONE else _own_directory("XDG_DATA_HOME", "~/.local/share", "/var/lib")
+DEFAULT_DATA = Path(os.environ["PGDATA"], "neon") if os.environ.get("NEON_IN_CONTAINER") else _OWN_DATA
 _CACHE = _own_directory("XDG_CACHE_HOME", "~/.cache", "/var/cache") / hashlib.sha256(bytes(REPOSITORY)).hexdigest()[:12]
 LIBRARIES = Path(os.environ.get("NEON_LIB_DIR") or (REPOSITORY / "build" / "lib" if IN_CLONE else _CACHE)).resolve()
 POSTGRES = Path(os.environ.get("NEON_PG_DISTRIB_DIR") or "/usr/lib/postgresql").absolute()

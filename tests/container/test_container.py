@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from module_utils.neon_majors import NEWEST_RELEASED
+from neon_services.local.services import http
 from tests.clients import INSTALLED, install_neonctl
 from tests.container import EARLIER_IMAGES, NEWEST_IMAGE
 from tests.harness.manual import REPOSITORY, documented, example_files
@@ -115,6 +116,30 @@ listing = web.Request('http://db:4480/api/v2/projects', None, {{'X-CSRF-Token': 
 print(browser.open(listing).read().decode())
 """
     assert [project["name"] for project in json.loads(podman(*beside, "python3", "-c", log_in))["projects"]] == ["local"]
+
+
+def test_the_undo_and_the_connection_strings_of_the_api_work_inside(tmp_path):
+    (tmp_path / "create.sql").write_text("create table users as select 1 as id, 'pro' as plan")
+    (tmp_path / "Seed.sql").write_text("update users set plan = 'free'")  # in the locale's order, it comes second
+    tmp_path.chmod(0o755)
+    volume = f"--volume={tmp_path}:/docker-entrypoint-initdb.d:ro"
+    run(
+        f"--env=NEON_API_KEY={KEY}", volume, "--entrypoint=docker-entrypoint.sh", command=("postgres", "-c", "app.region=north")
+    )
+    wait_healthy()
+    logs = subprocess.run(["podman", "logs", "db"], capture_output=True, text=True)
+    assert [text.count("is ready to accept connections") for text in (logs.stdout, logs.stderr)] == [1, 1]
+    listed = podman("exec", "db", *documented("neon-admin --local transactions local --table users").split())
+    podman("exec", "db", "neon-admin", "--local", "undo", "local", re.search(r"(?m)^(\S+) .*1 updated", listed)[1], "--apply")
+    execute(URL, "create database app")
+    api = "http://127.0.0.1:14480/api/v2/projects"
+    api += "/" + http("GET", api, token=KEY)["projects"][0]["id"]
+    made = http("POST", f"{api}/branches", {"branch": {"name": "dev"}, "endpoints": [{"type": "read_write"}]}, token=KEY)
+    query = "select plan, current_setting('app.region'), current_setting('neon.branch_id'), to_char(1, 'FML9') from users"
+    uri = made["connection_uris"][0]["connection_uri"].replace("/app?", "/postgres?")
+    assert podman("exec", "db", "psql", uri, "-Atc", query) == f"pro|north|{made['branch']['id']}|$1\n"
+    assert execute(f"{URL},branch=dev", query) == [("pro", "north", made["branch"]["id"], "$1")]
+    assert "(PostgreSQL) 17" in podman("run", "--rm", "neon-local", "--version")
 
 
 def test_a_wrong_start_says_why_and_leaves_the_volume_alone(tmp_path):

@@ -308,7 +308,7 @@ class RowHistoryHandlers:
             raise Refused(404, f"database {order.database!r} does not exist on this branch", Cause.DATABASE_NOT_FOUND)
         if isinstance(body, RowsBody):
             database = catalog.databases.get(order.database)
-            order.role = body.role_name or (database.owner if database else "")
+            order.role = body.role_name or (database.owner if database else next(iter(catalog.public_roles), ""))
             order.may_reach_host = CALLER not in request or request[CALLER].is_admin
             if (role := catalog.public_roles.get(order.role)) is None:
                 raise Refused(404, f"role {order.role!r} does not exist on this branch: name a role", Cause.ROLE_NOT_FOUND)

@@ -16,14 +16,16 @@ from urllib.parse import quote
 import psycopg
 import pytest
 
+from neon_services.local.init_scripts import run_scripts
 from neon_services.local.processes import SCRIPTS, find_marked
 from neon_services.local.services import http
 from tests.harness.manual import documented
 from tests.harness.waiting import wait_until
 from tests.support import full_disk
-from tests.support.cluster import free_port, titled
+from tests.support.cluster import free_port, installed_major, titled
 from tests.support.local_support import execute
 from tests.support.local_support import local as local
+from tests.support.stock_server import StockServer
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 PASSWORD = "p@ss:\\ wo\u0308rd\u00a0"  # SASLprep changes its last two parts
@@ -82,6 +84,7 @@ def test_a_plain_connection_string_reaches_main_and_a_name_reaches_its_branch(lo
     assert made["connection_uris"][0]["connection_parameters"]["password"] == PASSWORD
     branch = connect_string(port, "app", "app", "branch=fix\\ ä\\\\1 -c work_mem=7MB")
     execute(branch, "update t set n = 2")
+    assert execute(connect_string(port, "app", quote("app,branch=fix ä\\1")), "table t") == [(2,)]
     assert execute(branch, "select n, current_setting('work_mem') from t") == [(2, "7MB")]
     for url, expected in ((main, "1"), (branch, "2")):
         request = urllib.request.Request(f"{web_of(local)}/sql", b'{"query": "table t"}', {"Neon-Connection-String": url})
@@ -133,7 +136,7 @@ def test_scripts_log_in_as_any_role_and_their_settings_apply(local, port):
         "create role web login; alter role postgres password 'changed'; alter system set max_locks_per_transaction = 77"
     )
     (scripts / "2.sh").write_text(
-        "docker_process_sql <<<'grant create on schema public to web'; psql -U web -c 'create table t ()'"
+        "docker_process_sql <<<'grant create on schema public to web'; psql -U web -d postgres -c 'create table t ()'"
     )
     local.start()
     url = f"postgresql://postgres:changed@127.0.0.1:{port}/postgres"
@@ -143,6 +146,78 @@ def test_scripts_log_in_as_any_role_and_their_settings_apply(local, port):
     assert execute(url, "select from pg_hba_file_rules where auth_method = 'trust'") == []
     execute(url, "do $$ begin raise warning 'it is in the output'; end $$")
     wait_until(lambda: "WARNING:  it is in the output" in local.text, "the log of Postgres")
+
+
+_SCRIPTS = {
+    "10-roles.sh": """
+psql -v ON_ERROR_STOP=1 -U postgres -c 'create role billing login superuser' -c 'create database billing owner billing'
+psql -v ON_ERROR_STOP=1 -U billing -c 'create table invoices as select 1 as id'
+sed -i 's/^max_connections = 100/max_connections = 77/' "$PGDATA/postgresql.conf"
+printf '%s\\n' "statement_timeout = 7s" "app.region = 'north'" >>"$PGDATA/postgresql.conf"
+table=seeded
+""",
+    "20-seed.sh": '''"${psql[@]}" <<<"create table $table as select 2 as id"''',
+    "30-more.sql": "insert into seeded values (3); \\connect postgres\ncreate table prices (id int primary key, cents int)",
+    "40-more.sql": "\\connect postgres\ninsert into prices values (1, 500); create table sales as select 500 as cents",
+}
+_SETTINGS = "max_connections statement_timeout app.region datestyle lc_monetary default_text_search_config"
+
+
+def dumps(host, port):
+    """The databases' dumps, and the settings that the scripts and initdb have chosen."""
+    login = f"host={host} port={port} user=postgres"
+    environment, texts = os.environ | {"PGPASSWORD": PASSWORD}, []
+    for database in ("postgres", "app", "billing"):
+        text = subprocess.check_output(["pg_dump", f"{login} dbname={database}"], env=environment, text=True)
+        texts.append(re.sub(r"(?m)^\\(un)?restrict .*", "", text))
+    shown = [f"--command=show {name}" for name in _SETTINGS.split()]
+    return [*texts, subprocess.check_output(["psql", "-XAt", login, *shown], env=environment, text=True)]
+
+
+def test_scripts_and_the_restore_of_pg_dumpall_give_what_they_give_on_stock_postgres(local, port, monkeypatch):
+    monkeypatch.setenv("POSTGRES_DB", "app")
+    for name, text in _SCRIPTS.items():
+        (local.data.parent / "initdb" / name).write_text(text)
+    local.argv[-1:] = ["wal_level=minimal", "-c", "max_wal_senders=0"]
+    local.start()
+    stock = StockServer(local.data.parent / "stock", installed_major())
+    try:
+        stock.initialise()
+        stock.start()
+        stock.query("create role postgres login superuser")
+        stock.query("create database app owner postgres")
+        of_stock = {"PGHOST": "127.0.0.1", "PGPORT": str(stock.port), "PGDATA": str(stock.pgdata), "POSTGRES_USER": "postgres"}
+        run_scripts(local.data.parent / "initdb", os.environ | of_stock)
+        stock.stop()
+        stock.start()
+        expected = dumps("127.0.0.1", stock.port)
+    finally:
+        stock.destroy()
+    assert dumps("127.0.0.1", port) == expected and "wal_level has no effect" in local.text
+
+    url = connect_string(port)
+    script = subprocess.check_output(
+        ["pg_dumpall", "--clean", "--if-exists", "--dbname", url], env=os.environ | {"PGPASSWORD": PASSWORD}
+    )
+    execute(url, "update prices set cents = 0; create table later ()")
+    execute(connect_string(port, database="app"), "delete from seeded")
+    subprocess.run(["psql", "-Xq", url], input=script, check=True, capture_output=True)
+    assert dumps("127.0.0.1", port) == expected
+    stop(local)
+    local.start()
+    assert dumps("127.0.0.1", port) == expected
+    assert execute(url, "select datname from pg_database where datname ~ 'postgres'") == [("postgres",)]
+
+
+def test_the_undo_works_in_the_database_postgres(local, port):
+    def admin(*arguments):
+        return subprocess.check_output([SCRIPTS / "neon-admin", "--data", local.data, *arguments], text=True)
+
+    local.start()
+    execute(url := connect_string(port), "create table notes as select 1 as id, 'kept' as note")
+    execute(url, "update notes set note = 'lost'")
+    admin("undo", "local", re.search(r"(?m)^(\S+) .*1 updated", admin("transactions", "local"))[1], "--apply")
+    assert execute(url, "select note from notes") == [("kept",)]
 
 
 def test_it_listens_beyond_loopback_only_with_a_password(local, port, monkeypatch):

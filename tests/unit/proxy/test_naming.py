@@ -61,6 +61,11 @@ def test_our_words_are_taken_out_of_options(
     assert struct.unpack("!i", startup.packet[:4])[0] == len(startup.packet)
 
 
+def test_the_name_of_a_database_can_select_a_branch() -> None:
+    startup = read_startup(startup_message({"user": "u", "database": "app,branch=fix,1"}))
+    assert (startup.options.branch, read_startup(startup.packet).parameters[b"database"]) == ("fix,1", b"app")
+
+
 def test_a_packet_without_words_for_us_stays_as_it_is() -> None:
     packet = struct.pack("!ii", 34, 3 << 16 | 2) + b"user\0\xff\xfe\0options\0-c  a=b\0\0"
     assert read_startup(packet).packet is packet
