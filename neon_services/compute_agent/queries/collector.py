@@ -41,7 +41,7 @@ class QueryHistory:
         self._runs: dict[str, Run] = {}  # as they are stored
         self._unsaved: dict[str, dict[int, Run]] = {}  # or a run on a full disk would later pass for a suspension
         self._marker = directory.with_suffix(".since")
-        self._change("", lambda _: self._marker.exists() or self._marker.touch())
+        self._change("", lambda _: None if self._marker.exists() else self._marker.touch())
         self._tidied_at = time.monotonic() - _TIDY_S
 
     async def collect(self, endpoint_id: str, compute: Compute, wanted: Wanted, occasion: Occasion) -> None:
@@ -97,14 +97,19 @@ class QueryHistory:
             log.warning("%s: its query history gets a gap: %r", path.name, error)
             self._runs.pop(path.name, None)
             if getattr(error, "sqlite_errorcode", None) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-                self._try(path, lambda corrupt: (self._marker.touch(), _remove(corrupt)))
+                self._try(path, self._begin_again)
+
+    def _begin_again(self, path: Path) -> None:
+        self._marker.touch()  # so that the runs which are lost leave a gap
+        _remove(path)
 
     async def settle(self) -> None:
         """Wait for the changes that were asked for."""
         await asyncio.wrap_future(self._writer.submit(int))
 
     async def delete(self, endpoint_id: str) -> None:
-        self._change(endpoint_id, lambda path: (self._unsaved.pop(endpoint_id, None), _remove(path)))
+        self._change(endpoint_id, lambda _: self._unsaved.pop(endpoint_id, None))
+        self._change(endpoint_id, _remove)
         await self.settle()
 
     async def excerpt(self, endpoint_id: str, question: Question) -> bytes:
