@@ -46,8 +46,9 @@ _DEFAULTS = {
     "effective_io_concurrency": "64",
     "maintenance_io_concurrency": "64",
 }
-#: A parameter may be a password, whatever its statement says.
+#: A parameter or a string may be a password, whatever its statement says.
 _ENDPOINT_DEFAULTS = {"log_lock_waits": "on", "log_min_duration_statement": "1s", "log_parameter_max_length": "0"}
+_ENDPOINT_DEFAULTS |= {"neon.log_strings": "off"}
 #: The API parses an endpoint's log (control_plane/api/logs/log_records.py).
 _LOG_FORMAT = {
     "log_line_prefix": "%m [%p] %quser=%u db=%d ",

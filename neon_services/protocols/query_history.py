@@ -16,7 +16,7 @@ KEPT_S, TEXTS_KEPT_S = 7 * 86400, 35 * 86400
 TEXT_CHARACTERS = 32 << 10
 RECORDS_BYTES_MAX = 16 << 20
 STATEMENTS_MAX = 20_000  #: in one answer of an agent
-FULL = "pg_stat_statements has been full, so rare statements may be missing: raise pg_stat_statements.max"
+FULL = "pg_stat_statements has been full or reset, so some calls and rare statements may be missing"
 OTHERS = "0" * 12  #: the ID under which the less busy statements of a slice are summed
 
 _Amount = Annotated[int, Meta(ge=0, lt=1 << 48)]
@@ -67,7 +67,7 @@ class Reading(Struct, array_like=True):
     start: _Amount
     end: _Amount
     counters: list[Counters]
-    is_full: bool = False  #: pg_stat_statements may have evicted statements before they were read
+    is_full: bool = False  #: pg_stat_statements may have evicted statements before they were read, or was reset
 
 
 class Records(Struct, omit_defaults=True):

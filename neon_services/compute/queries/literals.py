@@ -1,7 +1,8 @@
 """Splits SQL into tokens, and replaces its literals by parameters. Pure.
 
 Invariant: text that may be part of a literal or a comment is never kept. So the rest of a statement is cut off where its
-meaning depends on ``standard_conforming_strings``, or where a literal or a comment does not end.
+meaning depends on ``standard_conforming_strings``, where a literal or a comment does not end, and at a dollar quote whose tag
+was not UTF-8, because different tags then look alike.
 """
 
 import itertools
@@ -16,7 +17,7 @@ _TOKEN = re.compile(
     |(?P<comment>/\*)
     |(?P<string>[Ee]'(?:[^'\\]|''|\\.)*+'
         |(?:[BbXxNn]|[Uu]&)?'(?:[^'\\]|''|\\(?!'))*+'
-        |(?P<tag>\$(?:[{_LETTER}][{_LETTER}0-9]*)?\$).*?(?P=tag))
+        |(?P<tag>\$(?![^$\s]*\ufffd)(?:[{_LETTER}][{_LETTER}0-9]*)?\$).*?(?P=tag))
     |(?P<parameter>\$[0-9]+)
     |(?P<name>(?:[Uu]&)?"(?:[^"]|"")*+")
     |(?P<word>[{_LETTER}][{_LETTER}0-9$]*)
@@ -30,6 +31,7 @@ _TYPES_WITH_MODIFIERS = frozenset(
     {"bit", "char", "character", "decimal", "float", "interval", "numeric", "time", "timestamp", "timestamptz", "timetz"}
     | {"varbit", "varchar", "varying", "vector", "halfvec", "current_timestamp", "localtimestamp"}
 )
+_WITH_SETTINGS = frozenset({"role", "user", "database", "system", "function", "procedure", "or"})
 _AFTER_POSITIONS = frozenset(
     {"limit", "offset", "fetch", "for", "having", "window", "union", "intersect", "except", "on", "returning", "select", ";"}
 )
@@ -96,7 +98,7 @@ def _setting_value(parts: list[Token]) -> int:
     """Return the place at which the value of a SET begins, which needs no quotes, or else the number of tokens."""
     keys = [part.key for part in parts]
     for place, key in enumerate(keys):
-        is_command = place == 0 or keys[place - 1] == ";" or keys[:2] in (["alter", "role"], ["alter", "database"])
+        is_command = place == 0 or keys[place - 1] == ";" or (keys[0] in ("alter", "create") and keys[1] in _WITH_SETTINGS)
         if key == "set" and is_command:
             rest = itertools.takewhile(lambda at: keys[at] != ";", range(place, len(keys)))
             if (sign := next((at for at in rest if keys[at] in ("=", "to")), None)) is not None:

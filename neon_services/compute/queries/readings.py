@@ -94,6 +94,7 @@ class Readings:
         counters = [Counters(statement_id(*key), *figures) for key, figures in added.items()]
         (most,) = await column(session, "SELECT current_setting('pg_stat_statements.max')::int")
         is_full = len(totals) >= _AFTER_EVICTION * most and not totals.keys() <= (self._totals or {}).keys()
+        is_full |= any(totals.get(key, (0,))[0] < old[0] for key, old in (self._totals or {}).items())  # or it was reset
         readings = [] if self._totals is None else [Reading(self.read_at, end, counters, is_full)]
         self._totals, self.read_at = totals, end
         return readings, statements

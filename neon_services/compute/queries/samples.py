@@ -23,6 +23,8 @@ SELECT pid, coalesce(datid, 0), coalesce(usesysid, 0), query_id, (SELECT datname
 FROM pg_stat_get_activity(NULL)
 WHERE pid = ANY (%s::int[]) OR wait_event_type = 'Lock'
   OR (state = 'active' AND backend_type <> 'walsender' AND wait_event_type IS DISTINCT FROM 'Activity')
+  OR (state = 'disabled' AND backend_type = 'client backend' AND wait_event IS DISTINCT FROM 'ClientRead'
+    AND (client_port, application_name) IS DISTINCT FROM (-1, 'compute_ctl'))
 """
 # pg_blocking_pids() locks the whole lock table. The blockers of a queue's first waiter block the later ones of its mode too.
 _QUEUES = """

@@ -82,6 +82,8 @@ class Auditing:
         fields = list(_fields(request[BODY])) if BODY in request else []
         fields += ["hard_delete=true"] if request.query.get("hard_delete", "").lower() == "true" else []
         event = replace(event, status=response.status, subject=str(subject), fields=fields, error_code=answer.get("code", ""))
+        if "/api_keys" in event.path:
+            event = replace(event, project_id=answer.get("project_id") or event.project_id)
         operations = answer.get("operations", [])
         if running := [one["id"] for one in operations if one["status"] == "running"]:
             event = replace(event, project_id=operations[0]["project_id"])

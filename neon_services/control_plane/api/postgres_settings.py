@@ -24,6 +24,7 @@ _LIBRARY_SETTINGS = {
     "neon.verify_interval": (r"0|[1-9][0-9]{0,3} ?(ms)?|([1-9]|[1-5][0-9]|60) ?s", "0, 1ms to 9999ms, or 1s to 60s"),
     "neon.hot_pages_interval": (r"0|[1-9][0-9]{0,2} ?(s|min)?", "0, 1s to 999s, or 1min to 999min"),
     "neon.ddl_lock_timeout": (r"0|[1-9][0-9]{0,3} ?(ms|s|min)?", "0, or up to 9999 of ms, s or min"),
+    "neon.log_strings": (r"(?i)on|off|true|false", "on or off"),
     "neon.prefetch": (r"(?i)on|off|true|false", "on or off"),
     REBUILD_SETTING: ("on|off", "on or off"),
 }

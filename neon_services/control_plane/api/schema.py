@@ -60,7 +60,8 @@ def unified_diff(base: str, this: str, name: str) -> str:
     with tempfile.NamedTemporaryFile() as file:
         file.write(base.encode())
         file.flush()
-        command = ["diff", "--unified", "--text", f"--label=a/{name}", f"--label=b/{name}", file.name, "-"]
+        options = ["--unified", "--text", r"--show-function-line=^\(CREATE\|ALTER\) "]
+        command = ["diff", *options, f"--label=a/{name}", f"--label=b/{name}", file.name, "-"]
         try:
             done = subprocess.run(command, input=this.encode(), capture_output=True, timeout=_DIFF_TIMEOUT_S, check=False)
         except subprocess.TimeoutExpired:

@@ -26,7 +26,8 @@ stats_fetch_consistency synchronize_seqscans synchronous_commit tcp_* temp_buffe
 transaction_timeout transform_null_equals vacuum_* wal_buffers wal_compression wal_keep_size wal_level wal_sender_timeout
 wal_skip_threshold wal_writer_* work_mem xmlbinary xmloption io_combine_limit max_active_replication_origins
 log_autoanalyze_min_duration log_lock_failures min_eager_agg_group_size
-neon.ddl_lock_timeout neon.hot_pages_interval neon.prefetch neon.verify_interval neon_collations.rebuild_indexes
+neon.ddl_lock_timeout neon.hot_pages_interval neon.log_strings neon.prefetch neon.verify_interval
+neon_collations.rebuild_indexes
 hll.force_groupagg hnsw.* hypopg.* icu_ext.*_format icu_ext.locale ivfflat.* roaringbitmap.output_format rum.array_similarity_*
 pgaudit.log pgaudit.log_catalog pgaudit.log_client pgaudit.log_level pgaudit.log_parameter pgaudit.log_parameter_max_size
 pgaudit.log_relation pgaudit.log_rows pgaudit.log_statement pgaudit.log_statement_once pgaudit.role pg_partman_bgw.role

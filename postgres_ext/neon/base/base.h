@@ -82,6 +82,7 @@ extern char *neon_positions_file;
 extern bool neon_regress_test_mode;
 extern bool neon_forbid_nested_ddl;
 extern bool neon_event_triggers;
+extern bool neon_log_strings;
 extern char *neon_privileged_role;
 extern char *neon_allowed_extensions;
 extern char *neon_enabled_extensions;

@@ -51,6 +51,7 @@ char	   *neon_allowed_extensions = NULL;
 char	   *neon_enabled_extensions = NULL;
 bool		neon_forbid_nested_ddl = false;
 bool		neon_event_triggers = true;
+bool		neon_log_strings = true;
 
 static bool
 check_list(char **newval, void **extra, GucSource source)
@@ -254,6 +255,8 @@ neon_define_settings(void)
 							   &neon_positions_file, "", PGC_POSTMASTER, GUC_SUPERUSER_ONLY, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.forbid_nested_ddl", "Refuses DDL inside functions, for the sessions that copy a branch.",
 							 NULL, &neon_forbid_nested_ddl, false, PGC_BACKEND, 0, NULL, NULL, NULL);
+	DefineCustomBoolVariable("neon.log_strings", "With off, as on an endpoint, slow and waiting statements are logged without their strings.",
+							 NULL, &neon_log_strings, true, PGC_SUSET, 0, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.event_triggers", "With off, the event triggers of owners do not fire in an owner's session.",
 							 NULL, &neon_event_triggers, true, PGC_USERSET, 0, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.debug_always_miss",

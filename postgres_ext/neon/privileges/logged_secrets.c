@@ -91,6 +91,70 @@ neon_length_without_password(const char *text)
 	return end - text;
 }
 
+/* The end of the quoted text, comment or word at the start, or NULL if that depends on settings or is not in the text. */
+static const char *
+skip_token(const char *at)
+{
+	const char *end = at + 1;
+
+	if (*at == '\'' || *at == '"')
+		return (end = strchr(end, *at)) == NULL || (*at == '\'' && end[-1] == '\\') ? NULL : end + 1;
+	if (at[0] == '-' && at[1] == '-')
+		return at + strcspn(at, "\r\n");
+	if (at[0] == '/' && at[1] == '*')
+		return (end = strstr(at + 2, "*/")) == NULL || memmem(at + 2, end + 1 - (at + 2), "/*", 2) != NULL ? NULL : end + 2;
+	if (*at == '$' && isdigit((unsigned char) at[1]))
+		return end + strspn(end, "0123456789");
+	if (*at != '$' && *at != '_' && !isalpha((unsigned char) *at) && !IS_HIGHBIT_SET(*at))
+		return end;
+	while (*end == '_' || isalnum((unsigned char) *end) || IS_HIGHBIT_SET(*end) || (*end == '$' && *at != '$'))
+		end++;
+	if (*at == '$')
+	{
+		size_t		length = end + 1 - at;
+
+		return *end != '$' || (end = memmem(end + 1, strlen(end + 1), at, length)) == NULL ? NULL : end + length;
+	}
+	return end;
+}
+
+/* A statement that only was slow, or waited, is logged without its strings: any of them may be a password or a key. */
+static char *
+without_strings(const char *text)
+{
+	StringInfoData out;
+	const char *end;
+
+	initStringInfo(&out);
+	for (; *text != '\0' && out.len <= SLOW_BYTES && (end = skip_token(text)) != NULL; text = end)
+		if (*text == '\'' || (*text == '$' && !isdigit((unsigned char) text[1])))
+			appendStringInfoString(&out, *end == '\'' && *text == '\'' ? "" : "'?'");	/* a doubled quote continues it */
+		else if (end - text > 1 && (*text == '-' || *text == '/'))
+			appendStringInfoChar(&out, ' ');
+		else
+			appendBinaryStringInfo(&out, text, end - text);
+	appendStringInfoString(&out, *text != '\0' ? " [truncated]" : "");
+	return out.data;
+}
+
+/* The messages of log_lock_waits.  The server would add the statement as it is. */
+static void
+hide_strings_of_waiter(ErrorData *entry)
+{
+	const char *detail = entry->detail_log != NULL ? entry->detail_log : entry->detail;
+
+	if (debug_query_string != NULL)
+		entry->detail_log = psprintf("%s%sStatement: %s", detail ? detail : "", detail ? " " : "", without_strings(debug_query_string));
+	entry->hide_stmt = true;
+	entry->hide_ctx |= entry->context != NULL && strpbrk(entry->context, "'$") != NULL;
+}
+
+static bool
+begins_with(const ErrorData *entry, const char *start)
+{
+	return entry->message_id != NULL && strncmp(entry->message_id, start, strlen(start)) == 0;
+}
+
 /* The message of log_min_duration_statement or auto_explain has the statement, and its detail has the parameters. */
 static void
 shorten_slow_statement(ErrorData *entry)
@@ -124,10 +188,17 @@ log_without_password(ErrorData *entry)
 
 	if (previous_emit_log)
 		previous_emit_log(entry);
-	if (entry->message_id != NULL && strncmp(entry->message_id, "cron job ", strlen("cron job ")) == 0)
+	if (begins_with(entry, "cron job "))
 		shorten_job_message(entry);
-	if (entry->hide_stmt && entry->message_id != NULL && strncmp(entry->message_id, "duration: ", strlen("duration: ")) == 0)
+	if (entry->hide_stmt && begins_with(entry, "duration: ") && !neon_log_strings && strstr(entry->message_id, "plan:") == NULL)
+	{
+		entry->message = without_strings(entry->message);
+		entry->detail = NULL;
+	}
+	else if (entry->hide_stmt && begins_with(entry, "duration: "))
 		shorten_slow_statement(entry);
+	if (entry->elevel == LOG && begins_with(entry, "process %d ") && !neon_log_strings)
+		hide_strings_of_waiter(entry);
 	if (entry->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED && find_word(entry->detail_log) != NULL)
 		entry->detail_log = NULL;	/* it quotes the statements of all sessions, and the client's detail does not */
 	if (!entry->output_to_server || (entry->hide_stmt && entry->hide_ctx))

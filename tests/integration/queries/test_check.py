@@ -270,7 +270,7 @@ def test_it_warns_if_statements_may_have_been_evicted(shop):
     shop.configure(**{"pg_stat_statements.max": "100"})
     shop.sql(*(f"select {'id, ' * n} 1 from users" for n in range(150)))
     ((_, _, warning),) = findings(check(shop), "warn")
-    assert "raise pg_stat_statements.max" in warning and warning in read(shop, "queries")["notes"]
+    assert "has been full" in warning and warning in read(shop, "queries")["notes"]
 
 
 def test_a_statement_is_planned_with_the_rights_and_search_path_of_its_role(shop):

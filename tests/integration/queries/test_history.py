@@ -116,7 +116,13 @@ def test_a_reset_of_the_statistics_loses_no_later_call(shop):
     shop.sql("create extension pg_stat_statements", *["table orders"] * 5)
     assert calls(shop)["table orders"] == 5
     shop.sql("select pg_stat_statements_reset()", *["table orders"] * 2)
-    assert calls(shop)["table orders"] == 7
+    assert calls(shop)["table orders"] == 7 and "or reset" in read(shop, "queries")["notes"][0]
+
+
+def test_a_backend_that_reports_no_activity_is_still_busy(shop):
+    shop.configure(track_activities="off")
+    shop.sql("select pg_sleep(3)")
+    assert "Timeout:PgSleep" in [one["wait"] for one in read(shop, "activity")["busiest"]]
 
 
 def test_a_statement_that_got_slower_comes_first(shop):
@@ -216,9 +222,17 @@ def test_the_log_has_slow_statements_without_passwords_whatever_its_prefix(shop)
     shop.sql("alter system set log_line_prefix = '%a '", "alter system set log_timezone = 'Asia/Tokyo'", role="root")
     shop.work("restart")
     with shop.connect() as session:
-        session.execute("select pg_sleep(1.05), 'visible' as first")
+        session.execute("select pg_sleep(1.05), 'hidden0' as first")
+        session.execute("begin; lock orders")
+        with waiting(shop, f"select {', '.join(_QUOTINGS[:10]).replace('planted', 'hidden')} from orders"):
+            wait_until(lambda: log(shop, body_contains="still waiting"), "the log")
+            session.execute("commit")
     with shop.connect("root") as session:
         session.execute("set log_min_duration_statement = 0")
+        for literal in _QUOTINGS[:10]:
+            session.execute(f'select 1 as "it\'s", 2 as a$b$, {literal.replace("planted", "hidden")}')
+        session.execute("set neon.log_strings = on")
+        session.execute("select 'shown'")
         session.execute("create role slow password 'hidden1'")
         session.execute("do $$ begin alter role slow password 'hidden2'; end $$")
         session.execute("select 'hidden3' as password")
@@ -228,9 +242,10 @@ def test_the_log_has_slow_statements_without_passwords_whatever_its_prefix(shop)
         session.execute(f"select length('{'x' * 100_000}')")
         session.execute("select 1 as password, 2 as last")
     wait_until(lambda: log(shop, body_contains="2 as last"), "the log")
-    (record,) = log(shop, body_contains="'visible' as first")
+    (record,) = log(shop, body_contains="pg_sleep(1.05), '?' as first")
     assert record["message"].startswith("duration: ") and record["attributes"]["role"] == "neondb_owner"
     stored = next(shop.whole.base.rglob(f"{shop.endpoint()['id']}.log")).read_text()
+    assert "Statement: select '?', '?', E [truncated]" in stored and "select 'shown'" in stored
     assert "hidden" not in stored and "create role slow [the rest" in stored and "x" * 9000 not in stored
 
 
@@ -243,7 +258,7 @@ def test_it_survives_a_failover_and_a_lost_host_is_a_gap():
         (lost := project.host).kill()
         wait_until(lambda: project.query("select 1, 2 as after"), "the failover", 120)
         activity = read(project, "activity")
-        assert "does not answer" in activity["notes"][0] and len(activity["suspended"]) == 1  # before its creation
+        assert "does not answer" in activity["notes"][0] and not activity["suspended"]
         assert "select $1 as before" not in calls(project)
         unknown = seconds(activity["gaps"])
         lost.start()

@@ -38,6 +38,8 @@ def test_no_literal_survives_in_any_prefix(parts, length):
         ("select 1 order by a in (7, 8), array[7, 8], 7 + a", "select $1 order by a in ($2, $3), array[$4, $5], $6 + a"),
         ("select a::numeric(12,2), round(7), interval'1 day'", "select a::numeric(12,2), round($1), interval $2"),
         ("set local app.user to alice", "set local app.user to $1"),
+        ("do $\ufffd$ a $\ufffd$ secret $\ufffd$ $\ufffd$", "do …"),
+        ("create function f() set app.user = alice", "create function f() set app.user = $1"),
         ("update t set a = b", "update t set a = b"),
         ("select 'cut off", "select …"),
     ],

@@ -72,7 +72,7 @@ def _period(request: web.Request, notes: list[str]) -> Span:
 
 
 def _left_out(count: int, limit: int, what: str) -> list[str]:
-    return [f"{count - limit} more {what} are left out: raise the limit"] if count > limit else []
+    return [f"the list has {limit} of {count} {what}: a shorter period or a higher limit shows others"] if count > limit else []
 
 
 def _figures(totals: Totals) -> Figures:

@@ -42,4 +42,4 @@ def divide(whole: Span, covered: list[Span], runs: list[Run], moves: int, create
         if run.end is not None and run.moves == later.moves
     ]
     gaps = outside([(0, created_at), *covered, *resting], whole)
-    return gaps, outside([*covered, *gaps], whole)
+    return gaps, outside([(0, created_at), *covered, *gaps], whole)

@@ -8,7 +8,7 @@ from neon_services.protocols.query_history import Block, Run
 def test_only_the_time_between_runs_on_one_host_is_suspension():
     runs = [Run(10, 20, 0), Run(30, 40, 0), Run(50, 60, 1)]
     covered = [(10, 15), (16, 20), (30, 40), (50, 60)]
-    assert divide((0, 70), covered, runs, 1, 5) == ([(5, 10), (15, 16), (40, 50)], [(0, 5), (20, 30), (60, 70)])
+    assert divide((0, 70), covered, runs, 1, 5) == ([(5, 10), (15, 16), (40, 50)], [(20, 30), (60, 70)])
     assert divide((55, 70), covered, runs, 2, 5) == ([(60, 70)], [])  # its present host does not answer
     assert divide((55, 70), covered, [Run(50, None, 1)], 1, 5) == ([(60, 70)], [])
     assert divide((55, 70), [], [], 0, 5) == ([(55, 70)], [])
