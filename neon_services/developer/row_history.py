@@ -45,12 +45,20 @@ def _rows(report: Any, arguments: Namespace) -> Result:
 
 
 def transactions(history: History, arguments: Namespace) -> Result:
-    report = _ask(history, arguments, "transactions", **_period(history, arguments))
+    period = _period(history, arguments)
+    report = _ask(history, arguments, "transactions", **period)
     rows = report["transactions"]
     for row in rows if arguments.output != "json" else ():
         del row["xid"]
         row["rows"], row["tables"] = f"{row['rows']}{'+' * row.pop('partial')}", "; ".join(map(_counts, row.pop("tables")))
-    return Result(rows, "" if rows else "No transaction has written there in this period.", notes=report["notes"])
+    message = ""
+    if not rows:
+        where = f"{', '.join(arguments.table or ['a table'])} in {arguments.database_name or 'the first database'}"
+        when = f"from {period['since']} to" if "since" in period else "in the hour before"
+        message = f"No transaction has written to {where} {when} {period.get('until', 'now')}."
+    elif len(rows) == arguments.limit:
+        message = f"Showing only the {len(rows)} largest. There may be more: raise --limit, or shorten the period."
+    return Result(rows, message, notes=report["notes"])
 
 
 def _conflict(one: Any, arguments: Namespace) -> dict[str, Any]:
