@@ -38,7 +38,7 @@ def test_an_expiry_is_set_in_local_time_and_cancelled(tab, project):
 def test_a_bulk_delete_takes_children_first_and_names_what_it_could_not_delete(tab, site):
     project = Project(site, "crowded")
     project.add_branch("pr-2", parent_id=project.add_branch("pr-1"))
-    project.add_branch("unselected", parent_id=project.add_branch("pr-3"))
+    parent = project.add_branch("pr-3")
     project.add_branch("pr-protected", protected=True)
     tab.open(project.path)
     tab.main.get_by_role("link", name="List").click()
@@ -49,6 +49,7 @@ def test_a_bulk_delete_takes_children_first_and_names_what_it_could_not_delete(t
     tab.photograph("branch-list")
     tab.click("Delete 3 branches")
     tab.photograph("bulk-delete")
+    project.add_branch("unselected", parent_id=parent)
     tab.submit("Delete 3 branches", {"to confirm": "delete 3"})
     expect(tab.dialog).to_contain_text("branch pr-3 has children")
     assert set(project.branches()) == {"main", "pr-3", "unselected", "pr-protected"}

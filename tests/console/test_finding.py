@@ -1,5 +1,7 @@
 """Tabs, the schema sidebar, and the filters of the logs."""
 
+import re
+
 import psycopg
 import pytest
 from playwright.sync_api import expect
@@ -41,10 +43,7 @@ def test_only_real_errors_are_red_and_logs_filter_by_severity_and_time(tab, proj
     tab.open(f"{project.path}/logs")
     expect(tab.main).to_contain_text("due to administrator command")
     tab.main.get_by_label("Severity").select_option("Errors")
-    assert [line.split(":  ")[-1] for line in tab.main.locator("pre > div").all_inner_texts()] == [
-        "division by zero",
-        "SELECT 1 / 0",
-    ]
+    expect(tab.main.locator("pre > div")).to_have_text([re.compile(":  division by zero$"), re.compile(":  SELECT 1 / 0$")])
     for start, shown in (("2099-01-01T00:00", "No line matches"), ("2001-01-01T00:00", "division by zero")):
         tab.main.get_by_label("From").fill(start)
         expect(tab.main).to_contain_text(shown)

@@ -55,7 +55,7 @@ def test_revoking_a_key_stops_its_open_editor(browser, site, tab, project):
     assert project.sql("SELECT to_regclass('late')") == [(None,)]
     tab.open("/audit")
     expect(tab.row("contractor")).to_contain_text(
-        ["Delete API key", "Reveal password neondb_owner on main", "Log in", "Create API key"]
+        ["Revoke API key", "Reveal password neondb_owner on main", "Log in", "Create API key"]
     )
 
 

@@ -1,5 +1,6 @@
 """Transactions, their undo and the data diff."""
 
+import re
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -27,11 +28,11 @@ def test_a_mistake_is_found_tried_on_a_branch_and_undone(tab, project):
     expect(tab.row("changed or deleted").locator(".bad")).to_have_text(["30", "0", "7"])
     tab.click("Apply…")
     tab.submit("Apply undo")
-    expect(tab.main).to_contain_text("Nothing has been changed.")
+    expect(tab.main).to_contain_text("The undo was refused. Nothing has been changed.")
     tab.main.get_by_label("Leave out the rows").check()
     tab.click("Show SQL and conflicts")
     expect(tab.main).to_contain_text("(1, 'before', '1', '10', '<b>x')")
-    tab.click("Try on a new branch")
+    tab.main.get_by_role("button", name="Try on a new branch").dblclick()
     expect(tab.main).to_contain_text("It worked on a new branch")
     (trial,) = (branch["id"] for branch in project.branches().values() if branch["id"] != project.main)
     assert project.sql(cents, trial) + project.sql(cents) == [([10, 20, 7],), ([0, 0, 7],)]
@@ -68,8 +69,18 @@ def test_several_transactions_and_a_period_are_undone(tab, project):
     expect(tab.main).to_contain_text("The undo is committed")
     assert project.sql("TABLE t ORDER BY id") == [(1, 0, 2), (2, 0, 2), (3, 0, 3)]
     tab.click("Back to the list")
+    project.sql("CREATE TABLE u (id int PRIMARY KEY)")
+    start = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=1)
+    wait_until(lambda: datetime.now(UTC) > start, "the next second")
+    project.sql("INSERT INTO u VALUES (1), (2)")
+    tab.main.get_by_label("From").fill(tab.main.evaluate(f"(_, ms) => ({local})(ms)", start.timestamp() * 1000))
+    tab.main.get_by_label("Table", exact=True).fill("u")
+    tab.click("List transactions")
+    expect(tab.row("2 inserted")).to_be_visible()
+    project.sql("INSERT INTO u VALUES (3)")
     tab.click("Undo the period…")
     tab.click("Apply…")
+    expect(tab.dialog).to_contain_text(re.compile(r"all writes to u in neondb from .* to .* \(1 transaction\)"))
     tab.submit("Apply undo")
     expect(tab.main).to_contain_text("The undo is committed")
-    assert project.sql("TABLE t ORDER BY id") == [(n, 0, 0) for n in (1, 2, 3)]
+    assert project.sql("TABLE u") == [(3,)]

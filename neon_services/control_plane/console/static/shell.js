@@ -29,7 +29,7 @@ export const PAGES = new Map([
   ["projects", { group: "Account", title: "Projects" }],
   ["people", { group: "Account", title: "People", offered: () => session.is_admin }],
   ["keys", { group: "Account", title: "API keys", offered: () => session.is_admin || !session.key_id }],
-  ["audit", { group: "Account", title: "Audit log" }],
+  ["audit", { group: "Account", title: "Audit log", offered: ({ project }) => !project || isOwner(project) }],
   ["cluster", { group: "Account", title: "Cluster", offered: () => session.is_admin }],
 ]);
 

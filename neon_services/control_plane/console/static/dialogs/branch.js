@@ -23,7 +23,7 @@ export function setExpiry(context) {
   const value = localTime(expiry ? Date.parse(expiry) : now() + 86_400_000).slice(0, 16);
   const control = field(
     `Delete at (${Intl.DateTimeFormat().resolvedOptions().timeZone})`,
-    input("time", { type: "datetime-local", required: true, value }),
+    input("time", { type: "datetime-local", required: true, value, min: localTime(now() + 60_000).slice(0, 16) }),
     "The branch is then deleted with its data, unless it has children. A reset or restore starts this period again.",
   );
   ask(`Expiry of ${name}`, control, "Set expiry", ({ time }) =>

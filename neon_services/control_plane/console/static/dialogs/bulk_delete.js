@@ -9,6 +9,8 @@ import { AFTER_DELETION } from "./branch.js";
 
 /** @param {import("../lib/context.js").Context} context @param {Set<string>} ids */
 export function removeBranches(context, ids) {
+  const child = context.branches.find((branch) => ids.has(branch.parent_id) && !ids.has(branch.id));
+  if (child) throw new Error(`A selected branch has the child ${child.name}. Select that too, or deselect its parent.`);
   const byId = new Map(context.branches.map((branch) => [branch.id, branch]));
   /** @param {string} id @returns {number} */
   const depth = (id) => (byId.has(id) ? 1 + depth(byId.get(id).parent_id) : 0);

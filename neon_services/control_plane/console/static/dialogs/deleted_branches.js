@@ -4,14 +4,16 @@ import { change } from "../lib/api.js";
 import { dateTime } from "../lib/format.js";
 import { ask, confirmLoss, field, input } from "../lib/forms.js";
 import { mayUse } from "../lib/rights.js";
-import { actions, card, table, writeButton } from "../lib/ui.js";
+import { actions, card, table, warning, writeButton } from "../lib/ui.js";
 
 /** @typedef {import("../lib/context.js").Context} Context */
 
 /** @param {Context} context @param {any} branch */
-function recover(context, { id, name }) {
+function recover(context, { id, name, parent_id: parentId }) {
+  const parent = context.deletedBranches.find((other) => other.id === parentId);
+  const orphaned = parent && warning(`Its parent ${parent.name} is deleted too. Recover that first, or ${name} has no parent from now on.`);
   const control = field("Name", input("name", { required: true, value: name }), "Its connection strings work again.");
-  ask(`Recover ${name}`, control, "Recover", async (/** @type {any} */ values) => {
+  ask(`Recover ${name}`, [orphaned, control], "Recover", async (/** @type {any} */ values) => {
     await change("POST", `${context.projectPath}/branches/${id}/recover`, { name: values.name.trim() });
     await context.done(`Recovered ${name}`);
   });

@@ -1,9 +1,9 @@
 // Changes to an endpoint.
 
-import { change } from "../lib/api.js";
+import { change, get } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { duration } from "../lib/format.js";
-import { ask, checkbox, confirmLoss, field, input, select } from "../lib/forms.js";
+import { ask, checkbox, confirmLoss, field, input, requireUnchanged, select } from "../lib/forms.js";
 
 /** @typedef {import("../lib/context.js").Context} Context */
 
@@ -87,7 +87,11 @@ export function edit(context, endpoint) {
       ...switches.map((name) => [name, name in values]),
     ];
     const changed = Object.fromEntries(entered.filter(([name, value]) => value !== shown[name]));
-    if (values.settings !== settings) changed.settings = { pg_settings: parseSettings(values.settings) };
+    if (values.settings !== settings) {
+      const present = (await get(pathOf(context, endpoint))).endpoint;
+      requireUnchanged("the Postgres settings", endpoint.settings.pg_settings, present.settings.pg_settings);
+      changed.settings = { pg_settings: parseSettings(values.settings) };
+    }
     await change("PATCH", pathOf(context, endpoint), { endpoint: changed });
     await context.done("Saved the endpoint");
   });

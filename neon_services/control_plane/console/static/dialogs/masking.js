@@ -41,7 +41,9 @@ function masksFor(column, type) {
   };
 }
 
-function ruleRow({ type, ...column }) {
+function ruleRow({ type, ...column }, earlier) {
+  const before = earlier.find((rule) => Object.entries(column).every(([part, name]) => rule[part] === name));
+  const kept = before ? [["before", `As before: ${before.keep ? "keep" : (before.masking_function ?? before.masking_value)}`]] : [];
   const name = `${column.table_name}.${column.column_name}`;
   const isLeftOut = type === "cannot be copied";
   const masks = isLeftOut ? { "Leave out": "NULL" } : masksFor(identifier(column.column_name), type);
@@ -51,7 +53,7 @@ function ruleRow({ type, ...column }) {
     expression.hidden = !expression.required;
     expression.value = masks[choice.value] ?? "";
   }
-  const choice = select("", [["", "Choose…"], ...(isLeftOut ? [] : ["Keep"]), ...Object.keys(masks)], "", {
+  const choice = select("", [...kept, ["", "Choose…"], ...(isLeftOut ? [] : ["Keep"]), ...Object.keys(masks)], before ? "before" : "", {
     "aria-label": `Rule for ${name}`,
     required: true,
     onchange,
@@ -61,12 +63,12 @@ function ruleRow({ type, ...column }) {
     title: [name, h("small.muted", `${column.database_name} · ${column.schema_name} · ${type}`)],
     choice,
     expression,
-    rule,
+    rule: () => (choice.value === "before" ? before : rule()),
   };
 }
 
-/** @param {import("../lib/context.js").Context} context of the parent */
-export function maskingRules(context) {
+/** @param {import("../lib/context.js").Context} context of the parent @param {object[]} earlier the rules to start from */
+export function maskingRules(context, earlier = []) {
   let rows;
   const element = deferred(async () => {
     // A compute of the past reads the columns, so the parent needs no endpoint and is not woken.
@@ -75,7 +77,7 @@ export function maskingRules(context) {
       connection.database.value = value;
       for (const query of [COLUMNS, LEFT_OUT]) columns.push(...(await connection.use((uri) => lookUp(uri, query), time)));
     }
-    rows = columns.map(ruleRow);
+    rows = columns.map((column) => ruleRow(column, earlier));
     if (!rows.length) return h("p.muted", "The parent has no tables, so there is nothing to mask.");
     const keepRest = button(
       "Keep all other columns unmasked",

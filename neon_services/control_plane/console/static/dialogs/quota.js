@@ -4,7 +4,7 @@ import { change, session } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { dateTime } from "../lib/format.js";
 import { ask, field, input } from "../lib/forms.js";
-import { card, table, warning, writeButton } from "../lib/ui.js";
+import { card, table, toast, warning, writeButton } from "../lib/ui.js";
 
 /** @typedef {import("../lib/context.js").Context} Context */
 
@@ -17,8 +17,8 @@ const QUOTAS = [
   { name: "data_transfer_bytes", label: "Data sent a month", unit: "GiB", factor: 2 ** 30 },
 ];
 
-/** @param {Context} context */
-function edit(context) {
+/** @param {Context} context @param {HTMLElement} shown the card, which alone is redrawn so that other forms keep their input */
+function edit(context, shown) {
   const quota = context.project.settings.quota ?? {};
   const fields = QUOTAS.map(({ name, label, unit, factor }) => {
     const value = quota[name] ? quota[name] / factor : "";
@@ -27,9 +27,11 @@ function edit(context) {
   });
   const effect = warning("A monthly quota that is used up suspends all endpoints, also those of protected branches.");
   ask("Quotas", [effect, h(".fields", fields)], "Save", async (/** @type {any} */ values) => {
-    const changed = Object.fromEntries(QUOTAS.map(({ name, factor }) => [name, Math.round(values[name] * factor)]));
-    await change("PATCH", `${context.projectPath}`, { project: { settings: { quota: changed } } });
-    await context.done("Saved the quotas");
+    const entered = QUOTAS.map(({ name, factor }) => [name, Math.round(values[name] * factor)]);
+    const changed = Object.fromEntries(entered.filter(([name, value]) => value !== (quota[name] ?? 0)));
+    context.project = (await change("PATCH", `${context.projectPath}`, { project: { settings: { quota: changed } } })).project;
+    shown.replaceWith(quotaCard(context));
+    toast("Saved the quotas");
   });
 }
 
@@ -39,7 +41,7 @@ export function quotaWarning({ quota_exceeded: name, quota_reset_at: until }) {
   return name && warning(`The quota "${label}" is used up. No endpoint runs until `, dateTime(until), ", unless an admin raises it.");
 }
 
-/** @param {Context} context */
+/** @param {Context} context @returns {HTMLElement} */
 export function quotaCard(context) {
   const { settings, quota_usage: month } = context.project;
   const used = { ...month, logical_size_bytes: Math.max(...context.branches.map((branch) => branch.logical_size ?? 0)) };
@@ -52,9 +54,10 @@ export function quotaCard(context) {
     Used: (quota) => quota.name in used && text(used[quota.name], quota),
     Limit: (quota) => text(settings.quota[quota.name], quota),
   };
-  return card(
+  const element = card(
     "Quotas",
-    session.is_admin && writeButton("Edit quotas", () => edit(context), "small"),
+    session.is_admin && writeButton("Edit quotas", () => edit(context, element), "small"),
     limited.length ? table(limited, columns) : h("p.padded.muted", "None. An admin can limit sizes, branches and usage."),
   );
+  return element;
 }

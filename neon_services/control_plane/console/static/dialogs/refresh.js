@@ -1,8 +1,12 @@
 // Refreshes a masked or schema-only branch, now or on a schedule, and renews the approval that this needs.
 
-import { change } from "../lib/api.js";
+import { change, get } from "../lib/api.js";
+import { h } from "../lib/dom.js";
 import { duration } from "../lib/format.js";
-import { ask, confirmLoss, field, select } from "../lib/forms.js";
+import { ask, confirmLoss, field, requireUnchanged, select } from "../lib/forms.js";
+import { mayUse } from "../lib/rights.js";
+import { button } from "../lib/ui.js";
+import { maskingRules } from "./masking.js";
 
 /** @typedef {import("../lib/context.js").Context} Context */
 
@@ -13,8 +17,19 @@ export function refresh(context) {
     `What was written to ${name} is lost, also roles that only it has. Its sessions end once the new copy is complete.`,
     "Its children keep their old data until you reset them. Its endpoints, passwords and keys stay.",
   ];
-  confirmLoss({ title: `Refresh ${name}`, losses, label: "Refresh branch" }, async () => {
-    await change("POST", `${context.branchPath}/anonymize`, {});
+  const source = context.ofBranch(context.branch.refreshes_from);
+  /** @type {{element: HTMLElement, rules: () => object[]} | undefined} */
+  let masking;
+  const review = button("Review the rules", async () => {
+    masking = maskingRules(source, (await get(`${context.branchPath}/masking_rules`)).masking_rules);
+    review.replaceWith(masking.element);
+  });
+  const more = context.branch.masked && [
+    h("p.muted", "If the source has gained or lost a column, the refresh needs new rules."),
+    source.branch && mayUse(context.project, source.branch) ? h("div", review) : h("p.muted", "Only an owner can give them."),
+  ];
+  confirmLoss({ title: `Refresh ${name}`, losses, more, label: "Refresh branch" }, async () => {
+    await change("POST", `${context.branchPath}/anonymize`, { masking_rules: masking?.rules() });
     await context.done(`Refreshed ${name}`);
   });
 }
@@ -26,7 +41,9 @@ export function approveAgain(context, rules) {
     "To mask a new column, create a masked branch instead, and approve its rules.",
   ];
   confirmLoss({ title: "Approve the rules again", losses, label: "Approve rules" }, async () => {
-    await change("PUT", `${context.branchPath}/approved_masking_rules`, { masking_rules: rules });
+    const path = `${context.branchPath}/approved_masking_rules`;
+    requireUnchanged("the approved rules", rules, (await get(path)).masking_rules);
+    await change("PUT", path, { masking_rules: rules });
     await context.done("Approved the rules");
   });
 }

@@ -10,16 +10,26 @@ import { code, failure, toast, warning } from "../lib/ui.js";
 
 /** @typedef {import("../lib/row_sql.js").Row} Row */
 /** @typedef {import("../lib/row_sql.js").Value} Value */
-/** @typedef {{connection: import("../lib/connection.js").Connection, relation: import("../lib/relations.js").Relation, reload: () => unknown}} Table */
+/** @typedef {{connection: import("../lib/connection.js").Connection, relation: import("../lib/relations.js").Relation, reload: () => unknown, unanswered?: string}} Table */
 
 const CAUSES = "another session has changed or deleted it since this page read it, or a policy or trigger prevents the change";
 /** @type {Record<string, string>} */
 const ON_DELETE = { c: "are deleted too", n: "get NULL as their reference", d: "get their default as their reference" };
 
 /** How many rows it has changed. @param {Table} table @param {string} statement */
-export async function write({ connection }, statement) {
-  // Leaving the page does not cancel it, because the user could not tell whether it had committed.
-  const { results, error } = await connection.use((uri) => runScript(uri, statement, new AbortController().signal));
+export async function write(table, statement) {
+  if (statement === table.unanswered)
+    throw new Error("This change got no answer, and may have been made. Reload the page, and check the table first.");
+  const { results, error } = await table.connection.use(async (uri) => {
+    table.unanswered = statement;
+    // Leaving the page does not cancel it, because the user could not tell whether it had committed.
+    const outcome = await runScript(uri, statement, new AbortController().signal).catch((failed) => {
+      if (failed.status) table.unanswered = undefined;
+      throw failed;
+    });
+    if (outcome.transaction) table.unanswered = undefined;
+    return outcome;
+  });
   if (error) throw error;
   return Number(results[0].tag?.split(" ").at(-1));
 }
@@ -115,9 +125,8 @@ export function removeRows(table, rows) {
   const [statement, amount] = [deleteRows(relation, rows), count(rows.length, "row")];
   const losses = [
     `This deletes ${amount} of ${relation.name}.`,
-    ...relation.referenced_by.map(
-      ({ from, on_delete: action }) =>
-        ON_DELETE[action] && `Rows of ${from.table} that refer to a deleted row ${ON_DELETE[action]}.`,
+    ...relation.on_delete.map(
+      ({ table: name, action }) => ON_DELETE[action] && `Rows of ${name} that refer to a deleted row ${ON_DELETE[action]}.`,
     ),
   ];
   const more = preview(table, code(highlight(statement)), true);

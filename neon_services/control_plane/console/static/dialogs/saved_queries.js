@@ -5,7 +5,7 @@ import { download, fill, h } from "../lib/dom.js";
 import { ask, confirmLoss, field, input } from "../lib/forms.js";
 import { isStorable } from "../lib/history.js";
 import { icon } from "../lib/icons.js";
-import { button, card } from "../lib/ui.js";
+import { button, card, code } from "../lib/ui.js";
 
 /** @typedef {{name: string, text: string, branch: string}} Saved */
 
@@ -57,13 +57,14 @@ export function savedQueries(context, editor) {
     const text = editor.area.value;
     if (!isStorable(text))
       throw new Error("The browser stores no query with the word password, a URL with a login, or over 20,000 characters.");
-    const control = input("name", { required: true, pattern: ".*\\S.*", value: loadedName });
+    const control = input("name", { required: true, value: loadedName });
     ask("Save the query", field("Name", control, WHERE), "Save", (/** @type {any} */ values) => {
       const name = values.name.trim();
-      if (name !== loadedName && all().some((query) => query.name === name))
-        throw new Error(`Another query has the name ${name}. Choose a new name, or delete that query first.`);
-      replace(name, { name, text, branch: context.branch.name });
-      loadedName = name;
+      const store = () => replace(name, { name, text, branch: context.branch.name });
+      const other = all().find((query) => query.name === name && query.text !== text);
+      if (!other) return store();
+      const losses = [`The text that is saved as ${name} is lost:`];
+      confirmLoss({ title: `Replace ${name}`, losses, more: code(other.text), label: "Replace query" }, store);
     });
   }
 

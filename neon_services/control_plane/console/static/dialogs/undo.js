@@ -19,16 +19,17 @@ function sqlCard(sql) {
   return card("SQL", save, code([highlight(sql.slice(0, SHOWN_CHARACTERS)), rest]));
 }
 
-/** @param {Connection} connection @param {string} [branch] on which the undo is committed */
-function verdict({ context }, branch) {
+/** @param {Connection} connection @param {boolean} isLive @param {string} [branch] on which the undo is committed */
+function verdict({ context }, isLive, branch) {
+  if (!branch && isLive) return status("The undo was refused. Nothing has been changed.", "bad");
   if (!branch) return h("span.muted", "Nothing has been changed.");
   if (branch === context.branch.id) return status(`The undo is committed on ${context.branch.name}.`, "good");
   const link = h("a.button.small", { href: context.link("changes", { branch }) }, "See its data diff");
   return [status("It worked on a new branch, which expires in a day.", "good"), link];
 }
 
-/** @param {Connection} connection @param {Report} report */
-function reportView(connection, { sql, conflicts, conflict_count: conflicting, undo, applied_to: branch }) {
+/** @param {Connection} connection @param {boolean} isLive whether the undo was to be applied @param {Report} report */
+function reportView(connection, isLive, { sql, conflicts, conflict_count: conflicting, undo, applied_to: branch }) {
   const isRefused = sql === undefined && !branch;
   const advice = isRefused ? "Resolve them, or leave them out." : "The undo leaves them as they are.";
   const more = conflicts.length < conflicting && ` The first ${number(conflicts.length)} are listed.`;
@@ -45,7 +46,7 @@ function reportView(connection, { sql, conflicts, conflict_count: conflicting, u
   );
   return [
     undo.length
-      ? card("Result", null, h(".toolbar", verdict(connection, branch)), table(undo, columns))
+      ? card("Result", null, h(".toolbar", verdict(connection, isLive, branch)), table(undo, columns))
       : warning("There is no row that can be undone."),
     conflicting > 0 && warning(`Conflicts in ${count(conflicting, "row")}. ${advice}`, more),
     listed,
@@ -53,8 +54,8 @@ function reportView(connection, { sql, conflicts, conflict_count: conflicting, u
   ];
 }
 
-/** @param {Connection} connection @param {object} subject the transactions or the period, as the API takes them */
-export function undoView(connection, subject) {
+/** @param {Connection} connection @param {object} subject the transactions or the period, as the API takes them @param {string} title the same in words */
+export function undoView(connection, subject, title) {
   const [{ context }, place] = [connection, h("div")];
   /** @param {object} [way] how it is applied; without that, the job returns SQL */
   async function run(way) {
@@ -70,11 +71,14 @@ export function undoView(connection, subject) {
       fire_triggers: Boolean(values.fire),
       ...(way && { ...way, in_batches: Boolean(values.batches), password: await connection.password() }),
     };
-    showJob(context, place, "undo", body, (report) => reportView(connection, report));
+    controls.toggleAttribute("disabled", true);
+    const view = (/** @type {Report} */ report) => reportView(connection, Boolean(way), report);
+    showJob(context, place, "undo", body, view).then(() => controls.removeAttribute("disabled"));
   }
   function apply() {
     const [{ name, protected: isProtected }, { database_name: database, role_name: role }] = [context.branch, connection.login];
     const losses = [
+      `This undoes ${title}, with the options that you have chosen.`,
       `The undo changes ${database} on ${name}, as ${role}. It goes on if you leave this page.`,
       "Unless it runs in batches, writers of these tables may wait until it commits.",
     ];
@@ -98,5 +102,6 @@ export function undoView(connection, subject) {
     writeButton("Try on a new branch", () => run({ trial: true }), "small"),
     writeButton("Apply…", apply, "small.primary"),
   ];
-  return [card("Undo", runners, h(".padded", options)), place];
+  const controls = h("fieldset", card("Undo", runners, h(".padded", options)));
+  return [controls, place];
 }

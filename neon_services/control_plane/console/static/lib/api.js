@@ -100,7 +100,7 @@ export async function logIn(key) {
   const unknown = new Error("This API key is unknown or was revoked. Check that you copied all of it.");
   if (!/^[!-~]+$/.test(key)) throw unknown;
   const answer = await request("POST", "/session", null, { Authorization: `Bearer ${key}` }).catch((error) => {
-    throw error.status === 401 ? unknown : error;
+    throw error.status === 401 && !error.message.includes("expired") ? unknown : error;
   });
   await beginSession(answer.csrf_token);
 }

@@ -26,6 +26,10 @@ export function endpointPicker(context, onchange) {
   return { control, field: options.length > 1 && field("Endpoint", control) };
 }
 
+/** @param {Context} context */
+export const disabledNotice = (context) =>
+  empty("lock", "The endpoint is disabled", "Edit it to enable it.", h("a.button", { href: context.link("branch") }, "Branch overview"));
+
 function askPassword(role) {
   return new Promise((resolve, reject) => {
     const control = field(
@@ -72,8 +76,14 @@ export class Connection {
     const [names, linked] = [[...databases.map((database) => database.name), "postgres"], context.query.get("database")];
     // A link to a table must not open the table of that name in another database.
     if (linked && !names.includes(linked)) names.push([linked, `${linked} (not found)`]);
-    this.database = select("database", names, linked ?? lastDatabase, { onchange });
-    const owner = databases.find((database) => database.name === this.database.value)?.owner_name;
+    const ownerOf = () => databases.find((database) => database.name === this.database.value)?.owner_name;
+    // The role follows the database's owner, unless the user has chosen another one.
+    const followOwner = () => {
+      if (this.role.value === owner && roles.includes(ownerOf())) this.role.value = owner = ownerOf();
+      onchange();
+    };
+    this.database = select("database", names, linked ?? lastDatabase, { onchange: followOwner });
+    let owner = ownerOf();
     this.role = select("role", roles, roles.includes(lastRole) ? lastRole : owner, { onchange });
     this.fields = [endpoints.field, field("Database", this.database), field("Role", this.role)];
   }
@@ -127,7 +137,9 @@ export class Connection {
     const start = button("Start endpoint", () => show(place, make, loading("Starting the endpoint…")), "primary");
     this.onchange = () =>
       show(place, async () => {
-        return (await this.readEndpoint()).current_state === "active"
+        const endpoint = await this.readEndpoint();
+        if (endpoint.disabled) return h(".card", disabledNotice(this.context));
+        return endpoint.current_state === "active"
           ? make()
           : h(".card", empty("moon", "The endpoint is suspended", `Start it to read ${what}.`, start));
       });

@@ -1,16 +1,24 @@
 // Reads a CSV file as spreadsheets save it, into the values of a table's columns. It guesses no ambiguous number or date.
 
+import { isEscaped } from "./csv.js";
+
 /** @typedef {import("./relations.js").Column} Column */
 /** @typedef {{line: number, cells: (string | null)[]}} Line null is an empty cell without quotes */
+/** @typedef {(label: string, options: string[], reason: string) => string} Answer the user's choice; it throws until there is one */
 
 const SEPARATORS = [",", ";", "\t", "|"];
 const HEADER_WITHIN = 20;
-const IS_TEXT = /^(text|citext|character( varying)?(\(\d+\))?)$/;
-const IS_NUMBER = /^(smallint|integer|bigint|real|double precision|money|numeric(\(.*\))?)$/;
-const IS_DATE = /^(date$|timestamp.*zone$)/;
-const SERIAL_DATE = /^\d{5}([.,]\d+)?$/;
-const TOTAL = /^\s*((grand )?totals?|sum(me)?|gesamt)\W*$/i;
-const LOCAL_DATE = /^(\d\d?)[./-] ?(\d\d?)[./-] ?(\d{4}|\d\d)(?!\d)(.*)$/;
+const TOTAL_WITHIN = 10;
+export const IS_TEXT = /^(text|citext|bpchar|character varying)$/;
+export const IS_NUMBER = /^(smallint|integer|bigint|real|double precision|money|numeric)$/;
+export const IS_DATE = /^(date$|timestamp.*zone$)/;
+const LOCAL_DATE = /^(\d\d?)[./ -] ?(\d\d?)[./ -] ?(\d{4}|\d\d)(?!\d)(.*)$/;
+/** Postgres reads these in the same way under every DateStyle. */
+const CLEAR_DATE = /^(\d{4}[./-]\d\d?[./-]\d|\d{8}(?![\d.,])|[+-]?infinity$)|[a-z]{3}.*\d{4}/i;
+/** @type {Record<string, number>} */
+const CENTURIES = { "1900 to 1999": 1900, "1930 to 2029": 1930, "2000 to 2099": 2000 };
+const TRUE = /^(wahr|vrai|verdadero|verdadeiro|vero|waar|sant|sann|sand|tosi|prawda|истина)$/i;
+const FALSE = /^(falsch|faux|falso|onwaar|falskt?|usann|epätosi|fałsz|ложь)$/i;
 
 /** @param {string} group @param {string} mark @returns {(text: string) => string | undefined} */
 function numberReader(group, mark) {
@@ -24,27 +32,15 @@ function numberReader(group, mark) {
 /** @param {number} day @param {number} month their places @returns {(text: string) => string | undefined} */
 const dateReader = (day, month) => (text) => {
   const parts = text.match(LOCAL_DATE);
-  if (!parts || Number(parts[month]) > 12 || parts[3].length < 4) return undefined;
+  if (!parts || Number(parts[month]) > 12) return undefined;
   return `${parts[3]}-${parts[month].padStart(2, "0")}-${parts[day].padStart(2, "0")}${parts[4]}`;
 };
 
 /** @typedef {Record<string, (text: string) => string | undefined>} Formats */
 /** @type {Formats} */
-export const NUMBERS = { "1,234.5": numberReader(",", "."), "1.234,5": numberReader(".", ",") };
+const NUMBERS = { "1,234.5": numberReader(",", "."), "1.234,5": numberReader(".", ",") };
 /** @type {Formats} */
-export const DATES = { "day/month/year": dateReader(1, 2), "month/day/year": dateReader(2, 1) };
-
-/** @param {Uint8Array} bytes */
-export function decode(bytes) {
-  if (bytes[0] === 0x50 && bytes[1] === 0x4b && bytes[2] === 3) throw new Error("This is a workbook. Save it as CSV first.");
-  const [isLittle, isBig] = [bytes[0] === 0xff || bytes[1] === 0, bytes[0] === 0xfe || bytes[0] === 0];
-  const encoding = isLittle ? "UTF-16LE" : isBig ? "UTF-16BE" : "UTF-8";
-  try {
-    return { encoding, text: new TextDecoder(encoding, { fatal: true }).decode(bytes) };
-  } catch {
-    return { encoding: "Windows-1252", text: new TextDecoder("windows-1252").decode(bytes) };
-  }
-}
+const DATES = { "day/month/year": dateReader(1, 2), "month/day/year": dateReader(2, 1) };
 
 /** Those that are not empty. @param {string} text @param {string} separator @returns {Line[]} */
 function lines(text, separator, most = Infinity, isPadded = false) {
@@ -88,64 +84,97 @@ function findHeader(text, columns) {
   return best;
 }
 
+/** Replaces the cells that are not empty. @param {Line[]} rows @param {number[]} places @param {(text: string, line: number) => string} change */
+function rewrite(rows, places, change) {
+  for (const { line, cells } of rows) for (const at of places) cells[at] &&= change(cells[at], line);
+}
+
 /**
  * Rewrites some cells in the one format that fits them all. Postgres judges what fits no format.
- * @param {Line[]} rows @param {number[]} places @param {Formats} formats @param {string} chosen @param {string} noun
+ * @param {Line[]} rows @param {number[]} places @param {Formats} formats @param {"Number" | "Date"} noun @param {Answer} answer
  */
-function normalize(rows, places, formats, chosen, noun) {
-  let fitting = chosen ? [chosen] : Object.keys(formats);
-  const cells = rows
-    .flatMap((row) => places.map((at) => ({ row, at, text: row.cells[at] ?? "" })))
-    .filter(({ text }) => Object.values(formats).some((read) => read(text)) || LOCAL_DATE.test(text));
-  for (const { row, text } of cells) {
+function normalize(rows, places, formats, noun, answer) {
+  let fitting = Object.keys(formats);
+  rewrite(rows, places, (text, line) => {
     const left = fitting.filter((name) => formats[name](text));
-    const fix = noun === "date" ? "Use one format, with years of four digits." : "Use one format.";
-    if (!left.length) throw new Error(`Line ${row.line}: ${text} is no ${noun} like ${fitting.join(" or ")}. ${fix}`);
-    fitting = left;
-  }
-  for (const { row, at, text } of cells) {
+    if (left.length) fitting = left;
+    else if (Object.values(formats).some((read) => read(text)))
+      throw new Error(`Line ${line}: ${text} is no ${noun.toLowerCase()} like ${fitting[0]}. Use one format.`);
+    return text;
+  });
+  rewrite(rows, places, (text, line) => {
     const [one, other = one] = fitting.map((name) => formats[name](text));
-    if (one !== other) throw new Error(`Line ${row.line}: ${text} can be ${one} or ${other}. Choose the ${noun} format.`);
-    row.cells[at] = one ?? text;
-  }
+    if (one !== other) fitting = [answer(`${noun} format`, fitting, `Line ${line}: ${text} can be ${one} or ${other}.`)];
+    return formats[fitting[0]](text) || text;
+  });
 }
 
-/** Postgres would accept both. @param {Line[]} rows @param {number[]} numbers @param {number[]} dates their places */
-function refuseSerialsAndTotal(rows, numbers, dates) {
-  for (const { line, cells } of rows) {
-    const serial = dates.map((at) => cells[at] ?? "").find((text) => SERIAL_DATE.test(text));
-    if (serial) throw new Error(`Line ${line}: ${serial} is a number. Format its column as a date, and save the file again.`);
-  }
-  const [above, last] = [rows.slice(0, -1), rows[rows.length - 1]];
-  const sum = (/** @type {number} */ at) => above.reduce((total, { cells }) => total + Number(cells[at]), 0);
-  const hasSum = numbers.some((at) => sum(at) && Math.abs(sum(at) - Number(last.cells[at])) < 0.01);
-  if (hasSum && last.cells.some((cell) => TOTAL.test(cell ?? "")))
-    throw new Error(`Line ${last.line} is the total of the lines above. Remove it, or move it up if it is a row.`);
+/** @param {Line[]} rows @param {number[]} places @param {Answer} answer */
+function normalizeDates(rows, places, answer) {
+  rewrite(rows, places, (text, line) => {
+    const [, first, second, year, rest] = text.match(LOCAL_DATE) ?? [];
+    if (year?.length !== 2) return text;
+    const from = CENTURIES[answer("Years of two digits", Object.keys(CENTURIES), `Line ${line}: ${text} names no century.`)];
+    return `${first}/${second}/${from + ((Number(year) + 100 - (from % 100)) % 100)}${rest}`;
+  });
+  normalize(rows, places, DATES, "Date", answer);
+  rewrite(rows, places, (text, line) => {
+    if (CLEAR_DATE.test(text)) return text;
+    throw new Error(`Line ${line}: ${text} is no clear date. Format its column like 2026-01-31, and save the file again.`);
+  });
 }
 
-/** @param {string} text @param {Column[]} all @param {{numbers: string, dates: string}} formats empty: detect it */
-export function readTable(text, all, { numbers, dates }) {
-  const { separator, at: skipped, isPadded } = findHeader(text, all);
-  const [header, ...rows] = lines(text, separator, Infinity, isPadded).slice(skipped);
-  const places = header.cells.flatMap((title, at) => (title?.trim() ? at : []));
-  const columns = places.map((at) => {
-    const column = columnOf(all, header.cells[at]);
-    if (!column) throw new Error(`The table has no column ${header.cells[at]}. Rename or remove it in the file.`);
-    return column;
+/** Whether the last number is the sum of the others, each of which may be rounded. @param {(string | null)[]} cells */
+function endsInSum(cells) {
+  const parts = cells.filter((text) => Number(text)).map(String);
+  if (parts.length < 3 || !Number(cells.at(-1))) return false;
+  const rounding = parts.reduce((sum, text) => sum + 0.5 / 10 ** (text.split(".")[1]?.length ?? 0), 0);
+  const total = Number(parts.pop());
+  return Math.abs(parts.reduce((sum, text) => sum + Number(text), 0) - total) <= Math.min(rounding, Math.abs(total) / 100);
+}
+
+/** Removes a total and its footer if the user says so, and returns the number of those lines. @param {Line[]} rows @param {number[]} places @param {Answer} answer */
+function removeTotal(rows, places, answer) {
+  for (let end = Math.max(1, rows.length - TOTAL_WITHIN); end <= rows.length; end++) {
+    if (!places.some((at) => endsInSum(rows.slice(0, end).map(({ cells }) => cells[at])))) continue;
+    const { line } = rows[end - 1];
+    const options = ["Leave it out, with the lines below", "Import it as a row"];
+    if (answer(`Line ${line}`, options, `Line ${line} has the total of the lines above.`) === options[0]) return rows.splice(end - 1).length;
+  }
+  return 0;
+}
+
+/** @param {string} text @param {Column[]} all @param {Answer} answer */
+export function readTable(text, all, answer) {
+  const { separator, at: above, isPadded } = findHeader(text, all);
+  const [header, ...rows] = lines(text, separator, Infinity, isPadded).slice(above);
+  const titled = header.cells.flatMap((title, at) => {
+    const column = columnOf(all, title);
+    if (!column && title?.trim()) throw new Error(`The table has no column ${title}. Rename or remove it in the file.`);
+    return column ? { at, column } : [];
   });
   if (!rows.length) throw new Error("The file has no rows below its header.");
-  const isText = columns.map(({ type }) => IS_TEXT.test(type));
+  const computed = titled.map(({ column }) => column).filter((column) => column.generated && column.default !== "identity");
+  const taken = titled.filter(({ column }) => !computed.includes(column));
+  if (!taken.length) throw new Error("The file has only columns that Postgres computes. Add another column.");
   for (const row of rows) {
-    const stray = row.cells.find((cell, at) => cell?.trim() && !places.includes(at));
+    const stray = row.cells.find((cell, at) => cell?.trim() && !header.cells[at]?.trim());
     if (row.cells.some((cell) => cell?.includes("\0"))) throw new Error(`Line ${row.line} has a NUL character. Remove it.`);
     if (stray) throw new Error(`Line ${row.line}: ${stray} is under no header. Quote a value that contains the separator.`);
-    row.cells = places.map((at, column) => (isText[column] ? (row.cells[at] ?? null) : row.cells[at]?.trim() || null));
+    row.cells = taken.map(({ at, column }) => (IS_TEXT.test(column.base_type) ? (row.cells[at] ?? null) : row.cells[at]?.trim() || null));
   }
-  const ofType = (/** @type {RegExp} */ pattern) => columns.flatMap(({ type }, at) => (pattern.test(type) ? at : []));
-  normalize(rows, ofType(IS_NUMBER), NUMBERS, numbers, "number");
-  normalize(rows, ofType(IS_DATE), DATES, dates, "date");
-  refuseSerialsAndTotal(rows, ofType(IS_NUMBER), ofType(IS_DATE));
-  for (const at of ofType(/^(smallint|integer|bigint)$/))
-    for (const { cells } of rows) cells[at] = cells[at]?.replace(/\.0+$/, "") ?? null;
-  return { columns, rows, skipped };
+  const columns = taken.map(({ column }) => column);
+  const ofType = (/** @type {RegExp} */ pattern) => columns.flatMap(({ base_type: type }, at) => (pattern.test(type) ? at : []));
+  rewrite(rows, [...columns.keys()], (cell, line) => {
+    if (cell[0] !== "'" || !isEscaped(cell.slice(1))) return cell;
+    const reason = `Line ${line}: ${cell} begins with the apostrophe that an export puts before a possible formula.`;
+    return cell.slice(answer("Such apostrophes", ["Remove them", "Keep them"], reason) === "Remove them" ? 1 : 0);
+  });
+  rewrite(rows, ofType(/^money$/), (cell) => cell.replace(/\s*\p{Sc}\s*/u, "") || cell);
+  normalize(rows, ofType(IS_NUMBER), NUMBERS, "Number", answer);
+  const below = removeTotal(rows, ofType(IS_NUMBER).filter((at) => !columns[at].key), answer);
+  normalizeDates(rows, ofType(IS_DATE), answer);
+  rewrite(rows, ofType(/^(smallint|integer|bigint)$/), (cell) => cell.replace(/(?<=\d)\.0+$/, ""));
+  rewrite(rows, ofType(/^boolean$/), (cell) => cell.replace(TRUE, "true").replace(FALSE, "false"));
+  return { columns, rows, above, below, computed };
 }

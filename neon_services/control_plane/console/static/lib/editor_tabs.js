@@ -1,4 +1,4 @@
-// The SQL editor's tabs, each with its own text and result.
+// The SQL editor's tabs, each with its own text, running query and result.
 
 import { fill, h } from "./dom.js";
 import { icon } from "./icons.js";
@@ -7,7 +7,7 @@ import { button, empty } from "./ui.js";
 const TITLE_CHARACTERS = 22;
 const NO_RESULT = "Run the script, or a selected part of it. That starts the endpoint if it is suspended.";
 
-/** @param {string} text */
+/** @param {string} text @returns {{text: string, output: HTMLElement, running?: AbortController}} */
 const newTab = (text) => ({ text, output: h("section.card", { "aria-label": "Result" }, empty("sql", "No result yet", NO_RESULT)) });
 
 export class EditorTabs {
@@ -48,6 +48,7 @@ export class EditorTabs {
   /** @param {number} at */
   #close(at) {
     const [tab] = this.all.splice(at, 1);
+    tab.running?.abort();
     if (tab.text.trim()) this.closed(tab.text);
     this.#open(tab === this.current ? Math.max(0, at - 1) : this.all.indexOf(this.current));
   }

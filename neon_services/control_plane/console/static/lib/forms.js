@@ -19,9 +19,17 @@ export function field(label, control, hint) {
   );
 }
 
-/** @param {string} name */
-export const input = (name, attributes = {}) =>
-  h("input", { name, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...attributes });
+/** Spaces alone do not fill a required text field. @param {string} name */
+export function input(name, attributes = {}) {
+  const pattern = attributes.required && !attributes.type && ".*\\S.*";
+  return h("input", { name, pattern, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...attributes });
+}
+
+/** For a value that the API replaces as a whole. @param {string} name @param {unknown} shown @param {unknown} present */
+export function requireUnchanged(name, shown, present) {
+  if (JSON.stringify(shown) !== JSON.stringify(present))
+    throw new Error(`Someone has changed ${name} since this page was loaded. Nothing was saved. Reload the page.`);
+}
 
 /** @param {string} label @param {() => void} oninput */
 export const searchBox = (label, oninput) => input("", { type: "search", placeholder: label, "aria-label": label, oninput });

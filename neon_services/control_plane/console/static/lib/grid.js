@@ -21,6 +21,8 @@ function columnWidths({ fields, rows }, notes) {
 /**
  * @typedef {object} Options
  * @property {number} [first] the number of the first row
+ * @property {number[]} [numbers] of the rows, if they are not consecutive
+ * @property {{row: number, column: number}} [active] the cell that the keys act on, which the grid keeps up to date
  * @property {(name: string) => Node} [title]
  * @property {string[]} [notes] what each header shows beside its title
  * @property {(row: number, column: number) => Node | null} [mark] what a cell shows beside its value
@@ -29,14 +31,14 @@ function columnWidths({ fields, rows }, notes) {
  */
 
 /** @param {import("./sql.js").Result} result @param {Options} options */
-export function grid(result, { first = 1, title = (name) => name, notes, mark, open: openCell, selection } = {}) {
+export function grid(result, { first = 1, numbers, active = { row: 0, column: 0 }, title = (name) => name, notes, mark, open: openCell, selection } = {}) {
   const { fields, rows } = result;
   const activeId = `grid-${++grids}`;
-  let [activeRow, activeColumn] = [0, 0];
+  active.row = Math.max(0, Math.min(active.row, rows.length - 1));
   const aligned = fields.map((field) => (isNumeric(field) ? "numeric" : ""));
   const body = h(".rows", { role: "rowgroup", style: { height: `${rows.length * ROW_PX}px` } });
   const open = () =>
-    openCell ? openCell(activeRow, activeColumn) : showText(fields[activeColumn].name, rows[activeRow][activeColumn] ?? "NULL");
+    openCell ? openCell(active.row, active.column) : showText(fields[active.column].name, rows[active.row][active.column] ?? "NULL");
 
   function toggle(row) {
     if (!selection.rows.delete(row)) selection.rows.add(row);
@@ -44,18 +46,18 @@ export function grid(result, { first = 1, title = (name) => name, notes, mark, o
   }
 
   function rowHeader(row) {
-    if (!selection) return row + first;
+    if (!selection) return numbers?.[row] ?? row + first;
     const state = { type: "checkbox", tabindex: -1, checked: selection.rows.has(row), onchange: () => toggle(row) };
     return h("label", h("input", { ...state, "aria-label": `Select row ${row + first}` }), row + first);
   }
 
   function cell(text, row, column) {
     function onclick() {
-      [activeRow, activeColumn] = [row, column];
+      [active.row, active.column] = [row, column];
       body.querySelector("[id]")?.removeAttribute("id");
       this.id = activeId;
     }
-    const id = row === activeRow && column === activeColumn && activeId;
+    const id = row === active.row && column === active.column && activeId;
     const shown = text?.length > CELL_CHARACTERS ? `${text.slice(0, CELL_CHARACTERS)}…` : text;
     return h(
       `.${aligned[column]}`,
@@ -90,18 +92,18 @@ export function grid(result, { first = 1, title = (name) => name, notes, mark, o
     if (event.target !== element || !rows.length || !(down || right || toggles || event.key === "Enter")) return;
     event.preventDefault();
     if (event.key === "Enter") return open();
-    if (toggles) toggle(activeRow);
-    activeRow = Math.max(0, Math.min(rows.length - 1, activeRow + (down ?? 0)));
-    activeColumn = Math.max(0, Math.min(fields.length - 1, activeColumn + (right ?? 0)));
+    if (toggles) toggle(active.row);
+    active.row = Math.max(0, Math.min(rows.length - 1, active.row + (down ?? 0)));
+    active.column = Math.max(0, Math.min(fields.length - 1, active.column + (right ?? 0)));
     element.scrollTop = Math.min(
-      activeRow * ROW_PX,
-      Math.max(element.scrollTop, (activeRow + 2) * ROW_PX - element.clientHeight),
+      active.row * ROW_PX,
+      Math.max(element.scrollTop, (active.row + 2) * ROW_PX - element.clientHeight),
     );
     draw();
     body.querySelector("[id]").scrollIntoView({ block: "nearest", inline: "nearest" });
   }
 
-  const widths = [String(first + rows.length).length + (selection ? 3 : 0), ...columnWidths(result, notes)];
+  const widths = [String(numbers?.at(-1) ?? first + rows.length).length + (selection ? 3 : 0), ...columnWidths(result, notes)];
   const style = {
     "--columns": widths.map((width) => `calc(${width}ch + 28px)`).join(" "),
     "--row": `${ROW_PX}px`,

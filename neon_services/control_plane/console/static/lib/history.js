@@ -1,4 +1,4 @@
-// The editor's history and draft. They stay in this browser until logout, and skip text that may hold a password.
+// The editor's history and draft. They stay in this browser until logout. Text that may hold a password stays only in memory.
 
 import { now, storageOwner } from "./api.js";
 
@@ -6,6 +6,10 @@ const ENTRIES_MAX = 50;
 const TEXT_MAX = 20_000;
 /** @param {string} text */
 export const isStorable = (text) => text.length <= TEXT_MAX && !/password|:\/\/\S*@/i.test(text);
+
+/** The drafts as they were typed, also those that must not be stored. */
+const typed = new Map();
+addEventListener("sessionend", () => typed.clear());
 
 export class History {
   /** A draft belongs to its branch, so that switching never makes it ready to run elsewhere. @param {string} projectId @param {string} branchId */
@@ -30,19 +34,22 @@ export class History {
   }
 
   get draft() {
-    return sessionStorage.getItem(this.draftName);
+    return typed.get(this.draftName) ?? sessionStorage.getItem(this.draftName);
   }
 
   set draft(text) {
+    typed.set(this.draftName, text);
     sessionStorage.setItem(this.draftName, isStorable(text) ? text : "");
   }
 
   /** Of an editor with tabs. @returns {{texts: string[], active: number}} */
   get drafts() {
-    return JSON.parse(sessionStorage.getItem(`${this.draftName} tabs`)) ?? { texts: ["SELECT version();"], active: 0 };
+    const name = `${this.draftName} tabs`;
+    return typed.get(name) ?? JSON.parse(sessionStorage.getItem(name)) ?? { texts: ["SELECT version();"], active: 0 };
   }
 
   set drafts({ texts, active }) {
+    typed.set(`${this.draftName} tabs`, { texts, active });
     const storable = texts.map((text) => (isStorable(text) ? text : ""));
     sessionStorage.setItem(`${this.draftName} tabs`, JSON.stringify({ texts: storable, active }));
   }

@@ -6,7 +6,7 @@ import { showText } from "./forms.js";
 import { actions, badge, button } from "./ui.js";
 
 /** @typedef {Record<string, any>} Plan one node, with Postgres's field names */
-/** @typedef {{plan: Plan, total: number, own: number, children: Measured[]}} Measured */
+/** @typedef {{plan: Plan, own: number, processes: number, children: Measured[]}} Measured */
 
 const CONDITIONS = /(^Filter|Join Filter|One-Time Filter|Cond|(Sort|Group|Cache) Key|^Sort Method|^Rows Removed.*)$/;
 /** @type {Record<string, string>} */
@@ -29,20 +29,70 @@ function title(plan) {
   return words.filter(Boolean).join(" ");
 }
 
-/** Postgres reports the mean time of a loop, and parallel processes run their loops at once. @param {Plan} plan @returns {Measured} */
-function measure(plan, processes = 1) {
-  const below = "Workers Launched" in plan ? plan["Workers Launched"] + 1 : processes;
-  const children = /** @type {Plan[]} */ (plan.Plans ?? []).map((child) =>
-    measure(child, child["Parent Relationship"] === "InitPlan" ? processes : below),
-  );
+/** @param {Plan} plan */
+const isInitPlan = (plan) => plan["Parent Relationship"] === "InitPlan";
+
+/** Postgres reports the mean time of a loop, and parallel processes run their loops at once. @param {Plan} plan @param {number} processes */
+function totalOf(plan, processes) {
   const loops = plan["Actual Loops"];
-  const total =
-    loops === undefined ? plan["Total Cost"] : (plan["Actual Total Time"] * loops) / Math.min(processes, loops || 1);
-  return { plan, total, children, own: Math.max(0, total - children.reduce((sum, child) => sum + child.total, 0)) };
+  return loops === undefined ? plan["Total Cost"] : (plan["Actual Total Time"] * loops) / Math.min(processes, loops || 1);
 }
 
-/** @param {Measured} node @returns {number} */
-const sumOfOwn = (node) => node.children.reduce((sum, child) => sum + sumOfOwn(child), node.own);
+/** Rounding and parallel work can give children more time than their parent has, which `scale` corrects. @param {Plan} plan @returns {Measured} */
+function measure(plan, processes = 1, scale = 1) {
+  const below = "Workers Launched" in plan ? plan["Workers Launched"] + 1 : processes;
+  const [plans, isTimed] = [/** @type {Plan[]} */ (plan.Plans ?? []), "Actual Loops" in plan];
+  const total = scale * totalOf(plan, processes);
+  const inner = plans.reduce((sum, child) => sum + (isTimed && isInitPlan(child) ? 0 : totalOf(child, below)), 0);
+  const fit = isTimed && inner ? Math.min(scale, total / inner) : scale;
+  const children = plans.map((child) => (isInitPlan(child) ? measure(child, processes, scale) : measure(child, below, fit)));
+  return { plan, processes, children, own: Math.max(0, total - fit * inner) };
+}
+
+/** Children first, which is the order in which they return their first rows. @param {Measured} node @returns {Measured[]} */
+const nodesOf = (node) => [...node.children.flatMap(nodesOf), node];
+
+/**
+ * The time of an InitPlan or a CTE is part of the step that first needs its result, which need not be its parent.
+ * @param {Measured} parent @param {Measured} init
+ */
+function subtract(parent, init) {
+  const [label, inside] = [String(init.plan["Subplan Name"]), nodesOf(init)];
+  const isCte = label.startsWith("CTE ");
+  // Up to Postgres 16 a step refers to "InitPlan 1 (returns $0)" as $0, and later to "InitPlan 1" as (InitPlan 1).col1.
+  /** @type {string[]} */
+  const names = label.match(/\$\d+/g) ?? [label];
+  /** @param {Measured} node */
+  function isUser({ plan, processes }) {
+    if (isCte) return `CTE ${plan["CTE Name"]}` === label;
+    const fields = JSON.stringify("Workers Launched" in plan ? plan : { ...plan, Plans: null });
+    return processes === init.processes && fields.match(/\$\d+|InitPlan \w+/g)?.some((name) => names.includes(name));
+  }
+  const others = nodesOf(parent).filter((node) => !inside.includes(node)).sort((a, b) => b.own - a.own);
+  let left = totalOf(init.plan, init.processes);
+  // A CTE that writes, and that no step reads, runs after all steps.
+  for (const node of [...others.filter(isUser), ...(isCte ? [] : others)]) {
+    const part = Math.min(left, node.own);
+    node.own -= part;
+    left -= part;
+  }
+}
+
+/** Corrects the steps' times, and returns the other parts of the execution time. @param {Plan} explained @param {Measured[]} nodes */
+function settle({ JIT: jit, "Execution Time": whole }, nodes) {
+  for (const node of nodes) for (const child of node.children) if (isInitPlan(child.plan)) subtract(node, child);
+  // The code is compiled within the first step that runs some of it.
+  const compiling = jit?.Timing ? jit.Timing.Inlining + jit.Timing.Optimization + jit.Timing.Emission : 0;
+  const first = nodes.find(({ plan, own }) => Math.min(own, plan["Actual Startup Time"] * plan["Actual Loops"]) >= compiling);
+  if (first) first.own -= compiling;
+  const steps = nodes.reduce((sum, node) => sum + node.own, 0);
+  return [
+    ["Execution Time", whole],
+    ["Steps", steps],
+    ...(compiling ? [[first ? "JIT compilation" : "JIT compilation of all processes, within the steps", compiling]] : []),
+    ["Outside the steps", Math.max(0, whole - steps - (first ? compiling : 0))],
+  ];
+}
 
 /** @param {Plan} plan */
 const excess = (plan) => plan["Actual Rows"] / Math.max(1, plan["Plan Rows"]);
@@ -103,15 +153,16 @@ export function planView(json, note) {
   const plans = /** @type {Plan[]} */ (JSON.parse(json)).filter((explained) => explained.Plan);
   const trees = plans.map((explained) => {
     const root = measure(explained.Plan);
+    const nodes = nodesOf(root);
     const times = [
-      ...["Planning Time", "Execution Time"].filter((name) => name in explained).map((name) => [name, explained[name]]),
+      ...("Execution Time" in explained ? [["Planning Time", explained["Planning Time"]], ...settle(explained, nodes)] : []),
       .../** @type {Plan[]} */ (explained.Triggers ?? []).map((one) => [
         `Trigger ${one["Constraint Name"] ?? one["Trigger Name"]}`,
         one.Time,
       ]),
     ];
     return [
-      h("ul.plan", { "aria-label": "Query plan" }, nodeView(root, sumOfOwn(root))),
+      h("ul.plan", { "aria-label": "Query plan" }, nodeView(root, explained["Execution Time"] ?? nodes.reduce((sum, node) => sum + node.own, 0))),
       times.length > 0 &&
         h(
           ".toolbar.muted",

@@ -24,6 +24,17 @@ import { button, card, empty, loading, show, warning } from "./ui.js";
  */
 
 const CELL_CHARACTERS = 300;
+/** The fields for the options of the command line, which a job's messages name. @type {Record<string, string>} */
+const FIELDS = {
+  "--confirm (confirm in the API)": "Confirm the doubts",
+  "--try --confirm": "Try on a new branch",
+  "--except-column": "Except these columns",
+  "--fire-triggers": "Let triggers fire",
+  "--table": "Only these tables",
+};
+
+/** @param {string} message */
+const inFormWords = (message) => Object.entries(FIELDS).reduce((text, [option, label]) => text.replaceAll(option, `"${label}"`), message);
 
 /**
  * @param {import("./context.js").Context} context @param {Element} place @param {string} kind @param {object} body
@@ -31,22 +42,25 @@ const CELL_CHARACTERS = 300;
  */
 export function showJob(context, place, kind, body, view) {
   const text = h("div", loading("Starting…"));
-  const progress = h(".card", text);
+  /** @type {any} */
+  let job;
+  const path = () => `${context.branchPath}/history/jobs/${job.id}`;
+  const cancel = h(".toolbar", { hidden: true }, button("Cancel", () => change("DELETE", path()), "small"));
   async function run() {
-    let job = await change("POST", `${context.branchPath}/history/${kind}`, body);
-    const path = `${context.branchPath}/history/jobs/${job.id}`;
-    progress.append(h(".toolbar", button("Cancel", () => change("DELETE", path), "small")));
+    // After a lost answer, another try goes on with the same job.
+    if (job?.state !== "running") job = await change("POST", `${context.branchPath}/history/${kind}`, body);
+    cancel.hidden = false;
     while (job.state === "running") {
       context.signal.throwIfAborted();
       fill(text, loading(`${job.progress ?? "working"}…`));
-      job = await get(path);
+      job = await get(path());
     }
-    if (job.state === "failed") throw new Error(job.error);
+    if (job.state === "failed") throw new Error(inFormWords(job.error));
     /** @type {Report} */
     const report = job.result;
-    return h(".stack", report.notes.length > 0 && warning(report.notes.map((note) => h("p", note))), view(report));
+    return h(".stack", report.notes.length > 0 && warning(report.notes.map((note) => h("p", inFormWords(note)))), view(report));
   }
-  return show(place, run, progress);
+  return show(place, run, h(".card", text, cancel));
 }
 
 /** @param {Counts} counts */

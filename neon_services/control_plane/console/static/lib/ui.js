@@ -20,10 +20,10 @@ export function toast(message) {
   if (!failed) setTimeout(() => element.remove(), 4000);
 }
 
-/** It is busy while its action runs, and shows the action's failure. @param {Content} label @param {() => unknown} action */
+/** It acts once on a double click, is busy while its action runs, and shows a failure. @param {Content} label @param {() => unknown} action */
 export function button(label, action, kind = "", attributes = {}) {
-  async function onclick() {
-    if (element.ariaBusy) return;
+  async function onclick(event) {
+    if (element.ariaBusy || event.detail > 1) return;
     element.ariaBusy = "true";
     try {
       await action();
@@ -105,9 +105,12 @@ export async function show(place, make, meanwhile = loading()) {
   try {
     content = await make();
   } catch (error) {
-    content = failure(error, () => show(place, make));
+    content = failure(error, () => show(place, make, meanwhile ?? undefined));
   }
-  if (latest.get(place) === turn) fill(place, content);
+  if (latest.get(place) !== turn) return;
+  const focused = place.querySelector(":focus")?.id;
+  fill(place, content);
+  if (focused) document.getElementById(focused)?.focus({ preventScroll: true });
 }
 
 /** An element that loads its own content. @param {() => Promise<Content>} make */

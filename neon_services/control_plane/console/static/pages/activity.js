@@ -4,7 +4,7 @@
 // otherwise watches last_active in the API, which costs the endpoint nothing.
 
 import { now } from "../lib/api.js";
-import { Connection } from "../lib/connection.js";
+import { Connection, disabledNotice } from "../lib/connection.js";
 import { fill, h } from "../lib/dom.js";
 import { highlight } from "../lib/editor.js";
 import { count, dateTime, duration } from "../lib/format.js";
@@ -131,7 +131,10 @@ function stopButtons(connection, { pid, query, state, since, transaction }, relo
       transaction,
       "Asked Postgres to end the session",
     );
-  return [state === "active" && button("Cancel", cancel, "small.bad"), button("End session", end, "small.bad")];
+  return [
+    state === "active" && button("Cancel", cancel, "small.bad", { id: `cancel-${pid}` }),
+    button("End session", end, "small.bad", { id: `end-${pid}` }),
+  ];
 }
 
 /** @param {Connection} connection @param {Session[]} sessions @param {() => unknown} reload */
@@ -144,7 +147,7 @@ function sessionsTable(connection, sessions, reload) {
         { style: { "--depth": Math.min(depth, 4) } },
         h(
           "button.statement",
-          { onclick: () => showText("Query", query ?? "") },
+          { id: `query-${pid}`, onclick: () => showText("Query", query ?? "") },
           h("code", highlight(query?.slice(0, 300) || "No statement")),
         ),
         h("small.muted", `Session ${pid} · ${client}`),
@@ -156,7 +159,7 @@ function sessionsTable(connection, sessions, reload) {
     ],
     Actions: (session) =>
       actions(
-        session.locks.length > 0 && button("Locks", () => showLocks(session), "small"),
+        session.locks.length > 0 && button("Locks", () => showLocks(session), "small", { id: `locks-${session.pid}` }),
         stopButtons(connection, session, reload),
       ),
   };
@@ -179,6 +182,7 @@ export default async function activityPage(context) {
     fill(checked, `As of ${new Date(now()).toLocaleTimeString("en-GB")}`);
     if (endpoint.current_state !== "active") {
       mine.isBusy = false;
+      if (endpoint.disabled) return disabledNotice(context);
       return empty("moon", "The endpoint is suspended", "No query is running. This page does not start it.");
     }
     if (isAsked || isRecent || mine.isBusy || mine.advances >= ADVANCES_OF_USE) {
@@ -214,8 +218,8 @@ export default async function activityPage(context) {
     show(place, () => content(false));
   };
   connection.onchange();
-  // A redraw would take the keyboard's focus, and with a dialog open the user reads no list.
-  const isInUse = () => document.querySelector("dialog") || place.querySelector(":focus-visible, :active, .loading");
+  // A redraw would swallow a click, and with a dialog open the user reads no list.
+  const isInUse = () => document.querySelector("dialog") || place.querySelector(":active, .loading");
   poll(POLL_S, context.signal, async () => void (isInUse() || (await show(place, () => content(false), null))));
   return [
     heading("Running queries", "In all databases. Watching does not keep the endpoint from suspending.", connection.fields),

@@ -34,6 +34,7 @@ function action({ method, path }) {
   if (/\/branches\/[^/]+\/history\//.test(path)) return `Read history (${path.split("/").at(-1)})`;
   // Kinds and IDs alternate in a path, and an action follows the last ID.
   const word = path.split("/").findLast((part, index) => index % 2 && part) ?? method;
+  if (word === "api_keys" && method === "DELETE") return "Revoke API key";
   if (word === "anonymize") return "Refresh";
   if (word === "connection_uri") return "Read connection string";
   return NOUNS.has(word)
@@ -65,7 +66,8 @@ const COLUMNS = {
 
 /** @param {import("../lib/context.js").Context} context */
 export default async function auditPage(context) {
-  const projects = (await getAll("/projects", "projects", { limit: 400 })).filter(isOwner);
+  const lists = await Promise.all([false, true].map((recoverable) => getAll("/projects", "projects", { limit: 400, recoverable })));
+  const projects = lists.flat().filter(isOwner);
   const [events, place] = [[], h("div")];
   const project = context.query.get("project") ?? (session.is_admin ? null : (projects[0]?.id ?? session.project_id));
   if (!project && !session.is_admin)
@@ -74,7 +76,8 @@ export default async function auditPage(context) {
   const reach = h("span.muted");
   const older = h(".toolbar", button("Load older", () => load().then(searchOlder), "small"), reach);
   const has = (text, { value }) => text.toLowerCase().includes(value.trim().toLowerCase());
-  const matching = () => events.filter((one) => has(`${one.user_name ?? ""}\n${one.key_name}`, person) && has(action(one), deed));
+  const people = (one) => [one.user_name, one.key_name, one.path.includes("/api_keys") ? one.subject : ""].join("\n");
+  const matching = () => events.filter((one) => has(people(one), person) && has(`${action(one)} ${one.subject ?? ""}`, deed));
   function draw() {
     const why = events.length ? "None matches the filters." : "Changes and reads of passwords appear here.";
     fill(place, matching().length ? table(matching(), COLUMNS) : empty("audit", "No events", why));
@@ -97,10 +100,12 @@ export default async function auditPage(context) {
   }
   await load();
   const onchange = (event) => location.assign(`#/audit?${search({ project: event.target.value })}`);
-  const choices = [...(session.is_admin ? [["", "All"]] : []), ...projects.map(({ id, name }) => [id, name])];
+  const label = ({ id, name, recoverable_until: isDeleted }) => [id, isDeleted ? `${name} (${id}, deleted)` : name];
+  const choices = [...(session.is_admin ? [["", "All"]] : []), ...projects.map(label)];
   const filter = choices.length > 1 && field("Project", select("", choices, project, { onchange }));
   return [
-    heading("Audit log", "Who did what in the last 90 days. SQL is not recorded.", filter, field("Person or key", person), field("Action", deed)),
+    heading("Audit log", "Who did what in the last 90 days. SQL is not recorded."),
+    h(".fields", filter, field("Person or key", person), field("Action", deed)),
     h(".card", place, older),
   ];
 }

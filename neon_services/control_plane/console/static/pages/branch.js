@@ -114,11 +114,12 @@ function manageCard(context) {
   const noReset = branch.protected
     ? "A protected branch cannot be reset."
     : !branches.resetSources(context).length && "There is no other branch to reset from.";
-  const noDeletion = branches.deletionObstacle(branch);
+  const children = context.branches.filter((other) => other.parent_id === branch.id).map(({ name }) => name);
+  const noDeletion = branches.deletionObstacle(branch) || (children.length > 0 && `First delete its children: ${children.join(", ")}.`);
   const noExpiry =
     (branch.default && "The default branch cannot expire.") ||
     (branch.protected && "A protected branch cannot expire.") ||
-    (context.branches.some((other) => other.parent_id === branch.id) && "A branch with children cannot get an expiry.");
+    (children.length > 0 && "A branch with children cannot get an expiry.");
   const mustKeep = branch.expires_at && "Cancel its expiry first, with Keep.";
   const noOwner = !isOwner(context.project) && "Only an owner can do this.";
   const close = () => branches.update(context, { owners_only: true }, `Only owners can use ${branch.name}`);
@@ -154,7 +155,7 @@ function manageCard(context) {
         ? task("Open to developers", "It has the data of a protected branch, so only owners can use it.", branches.open)
         : task("Owners only", "Keep developers out. Reset the passwords that they know, too.", close, noOwner)),
     branch.refreshes_from && [
-      task("Refresh", "Copy its source again, under the same rules.", refresh, null, "bad"),
+      task("Refresh", "Copy its source again.", refresh, null, "bad"),
       task("Schedule refreshes", "Refresh it automatically.", scheduleRefresh),
     ],
     task("Upgrade", "Move to a newer Postgres major version.", branches.upgrade, noUpgrade),
@@ -167,10 +168,14 @@ function manageCard(context) {
 /** @param {import("../lib/context.js").Context} context */
 export default function branchPage(context) {
   const { branch } = context;
-  const parent = context.branches.find(({ id }) => id === branch.parent_id);
+  const [parent, source] = [branch.parent_id, branch.refreshes_from].map((wanted) => {
+    const other = context.branches.find(({ id }) => id === wanted);
+    return other && h("a", { href: context.link("branch", { branch: other.id }) }, other.name);
+  });
   const details = {
     ID: h("code", branch.id),
-    Parent: parent ? h("a", { href: context.link("branch", { branch: parent.id }) }, parent.name) : "None",
+    Parent: parent ?? "None",
+    "Copied from": source,
     Created: dateTime(branch.created_at),
     "Created by": branch.created_by?.name,
     Children: String(context.branches.filter((other) => other.parent_id === branch.id).length),

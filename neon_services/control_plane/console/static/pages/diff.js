@@ -1,6 +1,6 @@
 // Compares the schema of a branch with that of another.
 
-import { get } from "../lib/api.js";
+import { get, segment } from "../lib/api.js";
 import { diffView } from "../lib/diff.js";
 import { download, h } from "../lib/dom.js";
 import { field, select } from "../lib/forms.js";
@@ -29,6 +29,10 @@ export default async function diffPage(context) {
 
   async function compare() {
     const other = others.find(({ id }) => id === base.value)?.name;
+    /** @type {{databases: {name: string}[]}} */
+    const theirs = await get(`${context.projectPath}/branches/${segment(base.value)}/databases`);
+    if (database.value !== "postgres" && !theirs.databases.some(({ name }) => name === database.value))
+      return empty("diff", `${other} has no database ${database.value}`, "Choose another branch or database.");
     const { diff } = await get(`${context.branchPath}/compare_schema`, { base_branch_id: base.value, db_name: database.value });
     context.refreshStates();
     if (!diff)

@@ -1,6 +1,7 @@
 import { get } from "../lib/api.js";
 import { endpointPicker } from "../lib/connection.js";
 import { download, fill, h } from "../lib/dom.js";
+import { count } from "../lib/format.js";
 import { field, input, searchBox, select } from "../lib/forms.js";
 import { actions, button, code, empty, heading, show } from "../lib/ui.js";
 
@@ -29,21 +30,28 @@ function parse(lines) {
   });
 }
 
+/** The lines show UTC, so the time fields take it too. @param {HTMLInputElement} control */
+const timeIn = ({ value }) => (value ? Date.parse(`${value}Z`) : NaN);
+
 const lineView = ({ line, stamp, tone }) => h(`div.${tone}`, h("span.muted", stamp), line.slice(stamp.length));
 
 async function log(context, endpointId, filters) {
   const [text, older, { words, severity, from, to }] = [code(), button("Load older", load, "small"), filters];
+  const reach = h("small.footnote.muted");
   let [lines, cursor] = [[], undefined];
   function draw() {
-    const found = parse(lines).filter(
+    const parsed = parse(lines);
+    const found = parsed.filter(
       ({ line, time, tone }) =>
         line.toLowerCase().includes(words.value.toLowerCase()) &&
         (!severity.value || severity.value.split(" ").includes(tone)) &&
-        !(time < Date.parse(from.value) || time >= Date.parse(to.value) + 1000),
+        !(time < timeIn(from) || time >= timeIn(to) + 1000),
     );
     fill(text, found.length ? found.map(lineView) : h("span.muted", "No line matches."));
+    const oldest = parsed.find(({ stamp }) => stamp)?.stamp ?? "an unknown time";
+    fill(reach, cursor ? `Searched the last ${count(lines.length, "line")}, back to ${oldest}. Load older searches more.` : "Searched the whole log.");
   }
-  words.oninput = severity.oninput = draw;
+  words.oninput = draw;
   async function load() {
     const page = await get(`${context.projectPath}/endpoints/${endpointId}/logs`, { limit: PAGE_LINES, cursor });
     const height = text.scrollHeight;
@@ -53,8 +61,8 @@ async function log(context, endpointId, filters) {
     requestAnimationFrame(() => (text.scrollTop = text.scrollHeight - height - text.clientHeight));
   }
   await load();
-  const beginsLater = () => parse(lines).find(({ stamp }) => stamp)?.time > Date.parse(from.value || to.value);
-  for (let pages = 1; pages < SEARCHED_PAGES && cursor && beginsLater(); pages++) await load();
+  const beginsLater = () => parse(lines).find(({ stamp }) => stamp)?.time > timeIn(from.value ? from : to);
+  for (let pages = 1; pages < SEARCHED_PAGES && cursor && (severity.value || beginsLater()); pages++) await load();
   if (!lines.length) return empty("logs", "The log is empty", "This endpoint has not run on its present host yet.");
   return [
     h(
@@ -66,6 +74,7 @@ async function log(context, endpointId, filters) {
       ),
     ),
     text,
+    reach,
   ];
 }
 
@@ -73,12 +82,12 @@ async function log(context, endpointId, filters) {
 export default function logsPage(context) {
   const reload = () => show(place, () => log(context, endpoints.control.value, filters));
   const [from, to] = ["from", "to"].map((name) => input(name, { type: "datetime-local", step: 1, onchange: reload }));
-  const filters = { words: searchBox("Filter loaded lines"), severity: select("severity", SEVERITIES), from, to };
+  const filters = { words: searchBox("Filter loaded lines"), severity: select("severity", SEVERITIES, "", { onchange: reload }), from, to };
   const [place, endpoints] = [h(".card"), endpointPicker(context, reload)];
   reload();
   return [
     heading("Logs", "The endpoint's Postgres log, including failed starts.", endpoints.field, button("Refresh", reload)),
-    h(".fields", field("Severity", filters.severity), field("From", from), field("To", to)),
+    h(".fields", field("Severity", filters.severity), field("From (UTC)", from), field("To (UTC)", to)),
     place,
   ];
 }

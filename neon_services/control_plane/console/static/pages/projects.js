@@ -31,7 +31,8 @@ function create(context) {
 function deletedProjects(context, projects) {
   const recover = ({ id, name }) => change("POST", `/projects/${id}/recover`).then(() => context.done(`Recovered ${name}`));
   const columns = {
-    Name: (project) => project.name,
+    Name: ({ id, name }) => [name, h("small.muted", id)],
+    Created: COLUMNS.Created,
     "Recoverable until": (project) => dateTime(project.recoverable_until),
     Actions: (project) => actions(isOwner(project) && writeButton("Recover", () => recover(project), "small")),
   };

@@ -26,7 +26,9 @@ function rolesCard(context, roles, databases) {
       await showPassword(await change("POST", `${path(name)}/reset_password`), "Reset the password");
     });
   }
+  const owned = (name) => databases.flatMap((database) => (database.owner_name === name ? database.name : [])).join(", ");
   function remove({ name }) {
+    if (owned(name)) throw new Error(`${name} owns ${owned(name)}. First choose Change owner under Databases.`);
     const losses = [
       `${name} loses its sessions, password and grants on ${context.branch.name}.`,
       "Its objects go to the owners of their databases.",
@@ -39,11 +41,7 @@ function rolesCard(context, roles, databases) {
   const columns = {
     Name: (role) => h("strong", role.name),
     Login: (role) => (canLogIn(role) ? "Password" : "None"),
-    Owns: (role) =>
-      databases
-        .filter((database) => database.owner_name === role.name)
-        .map((database) => database.name)
-        .join(", "),
+    Owns: (role) => owned(role.name),
     Actions: (role) =>
       actions(
         canLogIn(role) && writeButton("Reset password", () => reset(role), "small"),
@@ -59,15 +57,16 @@ function rolesCard(context, roles, databases) {
 
 function databasesCard(context, roles, databases) {
   const path = `${context.branchPath}/databases`;
+  const ownerField = (chosen) => field("Owner", select("owner", roles.map((role) => role.name), chosen, { required: true }));
+  function changeOwner({ name, owner_name: present }) {
+    ask(`Owner of ${name}`, ownerField(present), "Change owner", async ({ owner }) => {
+      await change("PATCH", `${path}/${segment(name)}`, { database: { owner_name: owner } });
+      await context.done(`${owner} owns ${name}`);
+    });
+  }
   function create() {
-    const owner = select(
-      "owner",
-      roles.map((role) => role.name),
-      databases[0]?.owner_name,
-      { required: true },
-    );
-    ask("New database", [nameField(), field("Owner", owner)], "Create database", async ({ name }) => {
-      await change("POST", path, { database: { name: name.trim(), owner_name: owner.value } });
+    ask("New database", [nameField(), ownerField(databases[0]?.owner_name)], "Create database", async ({ name, owner }) => {
+      await change("POST", path, { database: { name: name.trim(), owner_name: owner } });
       await context.done(`Created ${name}`);
     });
   }
@@ -84,7 +83,11 @@ function databasesCard(context, roles, databases) {
   const columns = {
     Name: (database) => h("strong", database.name),
     Owner: (database) => database.owner_name,
-    Actions: (database) => actions(writeButton("Delete", () => remove(database), "small.bad")),
+    Actions: (database) =>
+      actions(
+        writeButton("Change owner", () => changeOwner(database), "small"),
+        writeButton("Delete", () => remove(database), "small.bad"),
+      ),
   };
   return card(
     "Databases",

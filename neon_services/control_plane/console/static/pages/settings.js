@@ -1,10 +1,12 @@
 import { quotaCard } from "../dialogs/quota.js";
-import { change, session } from "../lib/api.js";
+import { change, get, session } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { count, duration } from "../lib/format.js";
-import { checkbox, confirmLoss, field, form, input } from "../lib/forms.js";
+import { checkbox, confirmLoss, field, form, input, requireUnchanged } from "../lib/forms.js";
 import { isOwner } from "../lib/rights.js";
 import { button, card, heading, toast } from "../lib/ui.js";
+
+const HISTORY_DAYS_MAX = 3660;
 
 function remove(context) {
   const { project, branches, endpoints } = context;
@@ -33,16 +35,19 @@ function remove(context) {
   );
 }
 
-function submit(context, values) {
-  const { settings, history_retention_seconds: retention } = context.project;
+/** Sends only the fields that differ from `shown`, the project as the form was filled with it. */
+async function submit(context, shown, values) {
+  const { settings, history_retention_seconds: retention } = (await get(context.projectPath)).project;
   const [ips, logical] = [values.ips.split(/[\s,]+/).filter(Boolean), "logical" in values];
-  const project = { name: values.name.trim(), history_retention_seconds: Math.round(values.days * 86400), settings: {} };
+  const entered = { name: values.name.trim(), history_retention_seconds: Math.round(values.days * 86400) };
+  const project = { ...Object.fromEntries(Object.entries(entered).filter(([name, value]) => value !== shown[name])), settings: {} };
   const losses = [];
   if (project.history_retention_seconds < retention)
     losses.push(
       `${project.history_retention_seconds ? `History older than ${duration(project.history_retention_seconds)}` : "All history"} is deleted and cannot be restored.`,
     );
-  if (ips.join() !== settings.allowed_ips.ips.join()) {
+  if (ips.join() !== shown.settings.allowed_ips.ips.join()) {
+    requireUnchanged("the allowed IP addresses", shown.settings.allowed_ips.ips, settings.allowed_ips.ips);
     project.settings.allowed_ips = { ips };
     losses.push(
       ips.length
@@ -60,14 +65,15 @@ function submit(context, values) {
 
 /** @param {import("../lib/context.js").Context} context */
 export default function settingsPage(context) {
-  const { id, name, settings, history_retention_seconds: retention } = context.project;
+  const { project } = context;
+  const { id, name, settings, history_retention_seconds: retention } = project;
   const logical = checkbox("logical", "Logical replication", settings.enable_logical_replication);
   logical.control.disabled = settings.enable_logical_replication;
   const fields = [
     field("Name", input("name", { required: true, value: name })),
     field(
       "Days of history",
-      input("days", { type: "number", min: 0, step: "any", required: true, value: retention / 86400 }),
+      input("days", { type: "number", min: 0, max: HISTORY_DAYS_MAX, step: "any", required: true, value: retention / 86400 }),
       "How far back you can restore or branch. With 0, only snapshots reach into the past.",
     ),
     field(
@@ -77,10 +83,12 @@ export default function settingsPage(context) {
     ),
     h("div", logical, h("small.muted", "Lets subscribers read changes. Once it is on, it cannot be turned off.")),
   ];
+  const guarded = context.branches.find((branch) => branch.protected);
+  const obstacle = guarded && ["First unprotect ", h("a", { href: context.link("branch", { branch: guarded.id }) }, guarded.name), "."];
   const deletion = h(
     "div",
-    h("span.muted", "Deletes all branches. You can recover them for at least 7 days."),
-    button("Delete project", () => remove(context), "bad"),
+    h("span.muted", obstacle ?? "Deletes all branches. You can recover them for at least 7 days."),
+    button("Delete project", () => remove(context), "bad", { disabled: Boolean(obstacle) }),
   );
   return [
     heading("Settings", ["Project ", h("code", id), !isOwner(context.project) && " · only owners change them"]),
@@ -90,7 +98,7 @@ export default function settingsPage(context) {
       card(
         "General",
         null,
-        form(fields, "Save", (values) => submit(context, values)),
+        form(fields, "Save", (values) => submit(context, project, values)),
       ),
       quotaCard(context),
       card("Delete", null, h(".tasks", deletion)),

@@ -1,7 +1,7 @@
 import { change, get, now, search } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { dateTime, duration, stamp } from "../lib/format.js";
-import { ask, confirmLoss, field, input, select } from "../lib/forms.js";
+import { ask, confirmLoss, field, input, requireUnchanged, select } from "../lib/forms.js";
 import { actions, badge, card, empty, heading, table, writeButton } from "../lib/ui.js";
 
 const WEEKDAYS = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
@@ -17,10 +17,12 @@ function describe({ frequency, hour, day, month }) {
 }
 
 function scheduleCard(context, schedule) {
-  const save = (entries) =>
-    change("PUT", `${context.branchPath}/backup_schedule`, { schedule: entries }).then(() =>
-      context.done("Saved the schedule"),
-    );
+  async function save(entries) {
+    const path = `${context.branchPath}/backup_schedule`;
+    requireUnchanged("the schedule", schedule, (await get(path)).schedule);
+    await change("PUT", path, { schedule: entries });
+    await context.done("Saved the schedule");
+  }
   function add() {
     const hour = input("hour", { type: "number", min: 0, max: 23, value: 3, required: true });
     const frequencies = [

@@ -8,27 +8,36 @@ import { EditorTabs } from "../lib/editor_tabs.js";
 import { dateTime } from "../lib/format.js";
 import { confirmLoss } from "../lib/forms.js";
 import { History } from "../lib/history.js";
-import { commitsAnalyzedWrite } from "../lib/lexer.js";
+import { commitsAnalyzedWrite, statements, tokens } from "../lib/lexer.js";
 import { planView } from "../lib/plan.js";
 import { outcomeView } from "../lib/results.js";
 import { schemaList } from "../lib/schema_list.js";
 import { lookUp, runScript } from "../lib/sql.js";
 import { actions, button, card, failure, heading, loading, show, toast, warning } from "../lib/ui.js";
 
+const SYNTAX_ERROR = "42601";
+const UTILITY = /^(create|alter|drop|truncate|grant|revoke|comment|set|show|do|call|copy|vacuum|analyze|reindex|begin)$/i;
+
+/** Postgres counts characters, not UTF-16 units. */
+const atLine = (text, position, firstLine) =>
+  `At line ${firstLine + [...text].slice(0, position - 1).filter((character) => character === "\n").length}.`;
+
 async function script(uri, text, signal, firstLine) {
   const began = performance.now();
   const outcome = await runScript(uri, text, signal);
-  if (outcome.error?.position) {
-    // Postgres counts characters, not UTF-16 units.
-    outcome.error.where = `At line ${firstLine + [...text].slice(0, outcome.error.position - 1).filter((character) => character === "\n").length}.`;
-  }
+  if (outcome.error?.position) outcome.error.where = atLine(text, outcome.error.position, firstLine);
   return outcomeView(outcome, (performance.now() - began) / 1000);
 }
 
-const plan = (options, note) => async (uri, text, signal) => {
+const plan = (options, note) => async (uri, text, signal, firstLine) => {
   if (/^\s*explain\b/i.test(text)) throw new Error("This statement has its own EXPLAIN. Use Run, or remove it.");
-  const rows = await lookUp(uri, `EXPLAIN (FORMAT JSON, ${options}) ${text}`, { signal }).catch((error) => {
-    throw error.routine === "exec_parse_message" ? new Error("EXPLAIN takes one statement. Select it in the editor.") : error;
+  const [prefix, verb] = [`EXPLAIN (FORMAT JSON, ${options}) `, statements(tokens(text))[0][0]?.text];
+  const rows = await lookUp(uri, prefix + text, { signal }).catch((error) => {
+    if (error.routine === "exec_parse_message") throw new Error("EXPLAIN takes one statement. Select it in the editor.");
+    if (error.code === SYNTAX_ERROR && UTILITY.test(verb))
+      throw new Error(`Postgres has no plan for this ${verb.toUpperCase()} statement. Use Run.`);
+    if (error.position > prefix.length) error.where = atLine(text, error.position - prefix.length, firstLine);
+    throw error;
   });
   return planView(rows[0]["QUERY PLAN"], note);
 };
@@ -55,6 +64,7 @@ export default async function sqlPage(context) {
   function openTab(text) {
     sql.load(text);
     sql.area.focus();
+    drawButtons();
   }
   function remember(text) {
     history.add(text, context.branch.name);
@@ -68,7 +78,11 @@ export default async function sqlPage(context) {
     changed: (text) => tabs.changed(text),
   });
   const list = h(".list");
-  let running;
+
+  function drawButtons() {
+    cancel.hidden = !tabs.current.running;
+    for (const starter of starters) starter.ariaDisabled = tabs.current.running ? "true" : null;
+  }
 
   function drawHistory() {
     const entry = ({ text, branch, time }) =>
@@ -87,7 +101,7 @@ export default async function sqlPage(context) {
   }
 
   function runScriptOrAsk() {
-    if (!commitsAnalyzedWrite(chosenText()[0])) return run(script);
+    if (!commitsAnalyzedWrite(chosenText()[0])) return void run(script);
     const losses = [
       `EXPLAIN ANALYZE executes the statement, and Run commits its changes on ${context.branch.name}.`,
       "For the plan alone, remove EXPLAIN ANALYZE and choose Analyze, which rolls back.",
@@ -97,11 +111,12 @@ export default async function sqlPage(context) {
 
   async function run(work) {
     const [text, firstLine] = chosenText();
-    if (running) return;
-    const { output } = tabs.current;
-    running = new AbortController();
-    const signal = AbortSignal.any([running.signal, context.signal]);
-    cancel.hidden = false;
+    const tab = tabs.current;
+    if (tab.running) return;
+    const { output } = tab;
+    tab.running = new AbortController();
+    const signal = AbortSignal.any([tab.running.signal, context.signal]);
+    drawButtons();
     fill(output, loading("Running…"));
     try {
       if ((await get(`${context.projectPath}/endpoints/${connection.endpoint.value}`)).endpoint.current_state !== "active")
@@ -111,7 +126,8 @@ export default async function sqlPage(context) {
       if (context.signal.aborted && error.status !== 401) toast(new Error("Leaving the SQL editor cancelled its query."));
       fill(output, signal.aborted ? warning("Cancelled. Postgres rolls back what it had not committed yet.") : failure(error));
     }
-    [running, cancel.hidden] = [null, true];
+    tab.running = undefined;
+    drawButtons();
     if (context.signal.aborted) return;
     remember(text);
     reloadNames();
@@ -123,13 +139,13 @@ export default async function sqlPage(context) {
     drawHistory();
   }
 
-  const cancel = button("Cancel", () => running.abort(), "bad", { hidden: true });
+  const cancel = button("Cancel", () => tabs.current.running.abort(), "bad", { hidden: true });
   const starters = [
     button("Run", runScriptOrAsk, "primary"),
-    button("Explain", () => run(plan("COSTS", "Estimated; the statement did not run."))),
-    button("Analyze", () => run(plan("ANALYZE, BUFFERS", "The statement ran and was rolled back."))),
+    button("Explain", () => void run(plan("COSTS", "Estimated; the statement did not run."))),
+    button("Analyze", () => void run(plan("ANALYZE, BUFFERS, VERBOSE", "The statement ran and was rolled back."))),
   ];
-  addEventListener("beforeunload", (event) => running && event.preventDefault(), { signal: context.signal });
+  addEventListener("beforeunload", (event) => tabs.all.some((tab) => tab.running) && event.preventDefault(), { signal: context.signal });
   drawHistory();
   reloadNames();
   const saved = savedQueries(context, sql);

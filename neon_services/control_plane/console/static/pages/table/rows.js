@@ -11,7 +11,7 @@ import { KINDS } from "../../lib/relations.js";
 import { csvButton } from "../../lib/results.js";
 import { OPERATORS, selectRows } from "../../lib/row_sql.js";
 import { runScript } from "../../lib/sql.js";
-import { actions, button, empty, show } from "../../lib/ui.js";
+import { actions, button, empty, failure, show } from "../../lib/ui.js";
 
 /** @typedef {import("../../lib/row_sql.js").Filter} Filter */
 /**
@@ -88,20 +88,32 @@ export function rowsTab({ connection, relation, signal, link }) {
   const obstacle = relation.is_read_only
     ? "This connection is read-only."
     : !relation.has_versions && `Rows of this ${KINDS[relation.kind]} cannot be edited here.`;
-  const table = { connection, relation, reload: () => !signal.aborted && show(body, page, null) };
+  const [table, active] = [{ connection, relation, reload }, { row: 0, column: 0 }];
   const notes = relation.columns.map(({ name, type, key }) => {
     const isForeign = relation.references.some(({ from }) => from.columns.includes(name));
     return [type, key && "PK", isForeign && "FK"].filter(Boolean).join(" · ");
   });
   let reading = new AbortController();
 
+  const shownGrid = () => /** @type {HTMLElement | null} */ (body.querySelector(".grid"));
+
+  /** After a change, the user is still at the same place in the grid. */
+  async function reload() {
+    if (signal.aborted) return;
+    const { scrollLeft = 0, scrollTop = 0 } = shownGrid() ?? {};
+    await show(body, page, null);
+    shownGrid()?.scrollTo(scrollLeft, scrollTop);
+    if (document.activeElement === document.body) shownGrid()?.focus({ preventScroll: true });
+  }
+
   /** @param {Partial<typeof view>} changes */
   async function change(changes) {
     const { filters, sort, descending, offset } = Object.assign(view, { offset: 0 }, changes);
     context.remember({ filter: filters.length && JSON.stringify(filters), sort, descending, offset });
+    active.row = 0;
     const hadFocus = body.contains(document.activeElement);
     await show(body, page);
-    if (hadFocus) /** @type {HTMLElement | null} */ (body.querySelector(".grid"))?.focus();
+    if (hadFocus) shownGrid()?.focus();
   }
 
   /** A link to the row that a value refers to. @param {import("../../lib/row_sql.js").Row} row @param {number} column */
@@ -121,6 +133,8 @@ export function rowsTab({ connection, relation, signal, link }) {
     const script = `SET TRANSACTION READ ONLY; ${selectRows(relation, view, PAGE_ROWS + 1)}`;
     const either = AbortSignal.any([signal, reading.signal]);
     const { results, error } = await connection.use((uri) => runScript(uri, script, either));
+    if (error && view.sort)
+      return [failure(error, reload), h(".toolbar", button("Remove the sort", () => change({ sort: null, descending: false }), "small"))];
     if (error) throw error;
     /** @type {(string | null)[][]} */
     const found = results[1].rows;
@@ -173,7 +187,7 @@ export function rowsTab({ connection, relation, signal, link }) {
       ];
     }
     /** @type {import("../../lib/grid.js").Options} */
-    const options = { first, title, notes, mark: (row, column) => reference(rows[row], column) };
+    const options = { first, title, notes, active, mark: (row, column) => reference(rows[row], column) };
     if (!obstacle) {
       options.selection = { rows: selected, changed: selectionChanged };
       options.open = (row, column) => editRow(table, rows[row], column);
