@@ -16,6 +16,7 @@ from urllib.parse import quote
 import msgspec
 
 from neon_services.ground.errors import ConfigError, NeonError
+from neon_services.ground.tls import ServerTls
 from neon_services.local import config_files, services
 from neon_services.local.control_plane import ControlPlane
 from neon_services.local.init_scripts import PSQL, has_scripts, run_scripts
@@ -123,10 +124,23 @@ class DefaultProject:
         endpoints = self._call("GET", f"/branches/{branch['id']}/endpoints")["endpoints"]
         return [found for found in endpoints if found["type"] == "read_write" and not found["disabled"]]
 
+    def _of_files(self) -> dict[str, str]:
+        return config_files.read_directory(self._pgdata) if self.record.has_config_files else {}
+
+    def proxy_options(self) -> list[str]:
+        """Return the options that make the proxy serve this project, with the user's certificate. Raises ConfigError."""
+        options = [f"--default-project={self.record.project}"]
+        if self._wanted is not None and (files := self._wanted.certificate(self._of_files(), self._pgdata)):
+            try:
+                ServerTls(*files)
+            except ConfigError as error:
+                raise ConfigError(f"{error}: correct ssl_cert_file and ssl_key_file, or remove the setting ssl") from None
+            options += [f"--tls-key={files[0]}", f"--tls-cert={files[1]}"]
+        return options
+
     def _settings(self, wanted: PostgresEnv) -> dict[str, Any]:
         """Return the endpoint's settings, and name those that have no effect. Raises ConfigError."""
-        of_files = config_files.read_directory(self._pgdata) if self.record.has_config_files else {}
-        settings, ignored = wanted.endpoint_settings(of_files)
+        settings, ignored = wanted.endpoint_settings(self._of_files())
         for name in (name for name in ignored if name not in self._noted):
             print(f"note: the setting {name} has no effect here")
         self._noted.update(ignored)

@@ -177,7 +177,7 @@ class LocalCluster(Cluster):
         """Start the default project, and the proxy last, so that its port is closed until a query succeeds."""
         self._forks.load({"neon_services.proxy.": "main"})  # no other service follows, which would inherit its metrics
         default.start()
-        self.control.proxy.argv += [f"--default-project={default.record.project}"]
+        self.control.proxy.argv += default.proxy_options()
         self._start(self.control.proxy)
         self.control.wait_for(self.control.proxy)
         self.uri = default.uri(self._address("proxy"))

@@ -16,7 +16,7 @@ from neon_services.protocols.development import check_given_key
 #: Test setups and configuration files often have these, as NAME=VALUE. Here the safekeepers decide about durability and WAL,
 #: the proxy about addresses and TLS, and the compute about its log.
 _WITHOUT_EFFECT = """fsync=* full_page_writes=* wal_level=minimal max_wal_senders=0 max_replication_slots=0 wal_log_hints=*
-wal_sync_method=* archive_mode=off hot_standby=* dynamic_shared_memory_type=* listen_addresses=* unix_socket_*=* ssl=* ssl_*=*
+wal_sync_method=* archive_mode=off hot_standby=* dynamic_shared_memory_type=* listen_addresses=* unix_socket_*=* ssl_*=*
 log_destination=* logging_collector=* log_directory=* log_file*=* log_rotation_*=* log_truncate_on_rotation=* log_line_prefix=*
 log_timezone=* lc_messages=*"""
 _SHORT_OPTIONS = {"-N": "max_connections", "-B": "shared_buffers", "-p": "port", "-h": "listen_addresses", "-S": "work_mem"}
@@ -27,6 +27,7 @@ _INITDB_OPTIONS = [
     *("data-checksums", "no-data-checksums", "no-sync", "nosync", "no-instructions"),
 ]
 _INITDB_ADVICE = "Remove it, and use CREATE DATABASE in an initial script"
+_OF_CERTIFICATE = {"ssl_key_file": "server.key", "ssl_cert_file": "server.crt"}
 _PASSWORD_METHODS = ("", "md5", "password", "scram-sha-256")
 DEFAULT_LOCALE = "C.UTF-8"
 
@@ -57,10 +58,19 @@ class PostgresEnv:
         if of_files.get("port", str(self.port or 5432)) != str(self.port or 5432) and "port" not in self.of_command:
             raise ConfigError("postgresql.conf cannot choose the port: set PGPORT instead")
         patterns = _WITHOUT_EFFECT.split()
+        settings = {name: value for name, value in settings.items() if name not in ("port", "ssl", *_OF_CERTIFICATE)}
         ignored = [name for name, value in settings.items() if any(fnmatchcase(f"{name}={value.lower()}", p) for p in patterns)]
-        settings = {name: value for name, value in settings.items() if name not in (*ignored, "port")}
+        settings = {name: value for name, value in settings.items() if name not in ignored}
         libraries = re.findall(r"[^\s,'\"]+", settings.pop("shared_preload_libraries", ""))
         return {"pg_settings": settings, "preload_libraries": {"enabled_libraries": libraries}}, ignored
+
+    def certificate(self, of_files: dict[str, str], pgdata: Path) -> tuple[Path, Path] | None:
+        """Return the files of the key and the certificate that clients are to see, if the settings name any."""
+        settings = of_files | self.of_command
+        key, certificate = (pgdata / settings.get(name, default) for name, default in _OF_CERTIFICATE.items())
+        is_on = settings.get("ssl", "off").lower() in ("on", "true", "yes", "1")
+        # Debian's placeholder is not in the image, whose users would all share its key. No client can verify it anyway.
+        return (key, certificate) if is_on and "snakeoil" not in key.name else None
 
 
 def read(environment: Mapping[str, str], scripts: Path | None, arguments: Sequence[str]) -> PostgresEnv:

@@ -1,6 +1,7 @@
 """Build the image, and run a module without a network: ``python -m tests.container pytest tests/container``.
 
-It needs root. Podman keeps its images below .cache, and makes its bridges in the test's network namespace.
+It needs root, Go, Java with Maven, and Rust. Podman keeps its images below .cache, and makes its
+bridges in the test's network namespace.
 """
 
 import os
@@ -23,7 +24,19 @@ from tests.stories.apt_repository import AptRepository
 _STORE = REPOSITORY / ".cache/containers"
 _RUN = f"/run/neon-containers-{zlib.crc32(bytes(REPOSITORY)):x}"  # it must be short, and empty after a reboot
 _CLIENTS = {name: clients.COMMANDS[name] for name in ("cli", "orms")} | {
-    "containers": (*clients.PIP, "testcontainers==4.16.*", "podman-compose==1.6.*")
+    "containers": (
+        *clients.PIP,
+        "testcontainers==4.16.*",
+        "podman-compose==1.6.*",
+        "sqlalchemy[asyncio]==2.*",
+        "asyncpg==0.32.0",
+    )
+}
+_MODULES = Path(__file__).with_name("modules")
+# The source is an argument, so that a change to it builds the program again.
+_CLIENTS |= {
+    f"testcontainers-{language}": (str(_MODULES / "build"), language, (_MODULES / source).read_text())
+    for language, source in (("go", "with_go.go"), ("java", "WithJava.java"), ("rust", "with_rust.rs"))
 }
 
 

@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from module_utils.neon_majors import NEWEST_RELEASED
+from neon_services.local.certificates import Authority
 from neon_services.local.services import http
 from tests.clients import INSTALLED, install_neonctl
 from tests.container import EARLIER_IMAGES, NEWEST_IMAGE
@@ -78,6 +79,16 @@ def test_the_page(shell, tmp_path):
     assert execute(shell.run(documented("neonctl connection-string")).strip() + "&hostaddr=127.0.0.1", "table notes") == [(1,)]
 
 
+def test_the_tutorial_works_inside(shell):
+    as_shown = ("POSTGRES_USER=neondb_owner", "POSTGRES_PASSWORD=npg_secret", "POSTGRES_DB=neondb", f"NEON_API_KEY={KEY}")
+    run(*(f"--env={variable}" for variable in as_shown))
+    wait_healthy()
+    shell.environment |= {"NEON_API_HOST": "http://127.0.0.1:14480/api/v2", "NEON_API_KEY": KEY}
+    shell.install("psql", "podman", "exec", "db", "psql")
+    shell.install("neon-admin", "sh", "-c", 'podman exec db "$0" "$@" 2>>progress', "neon-admin")
+    transcript("start/tutorial.md", shell, "DATABASE_URL=$(neonctl connection-string)")
+
+
 def test_any_user_runs_it_without_privileges_and_no_stop_loses_a_commit(tmp_path):
     (tmp_path / "1.sql").write_text("create table t (how text); create extension vector; select pg_sleep(3)")
     (tmp_path / "2.sh").write_text("""psql -U "$POSTGRES_USER" -c "insert into t values ('a script')" """)
@@ -118,7 +129,7 @@ print(browser.open(listing).read().decode())
     assert [project["name"] for project in json.loads(podman(*beside, "python3", "-c", log_in))["projects"]] == ["local"]
 
 
-def test_the_undo_and_the_connection_strings_of_the_api_work_inside(tmp_path):
+def test_the_undo_and_the_connection_strings_of_the_api_work_inside(shell, tmp_path):
     (tmp_path / "create.sql").write_text("create table users as select 1 as id, 'pro' as plan")
     (tmp_path / "Seed.sql").write_text("update users set plan = 'free'")  # in the locale's order, it comes second
     tmp_path.chmod(0o755)
@@ -138,7 +149,15 @@ def test_the_undo_and_the_connection_strings_of_the_api_work_inside(tmp_path):
     query = "select plan, current_setting('app.region'), current_setting('neon.branch_id'), to_char(1, 'FML9') from users"
     uri = made["connection_uris"][0]["connection_uri"].replace("/app?", "/postgres?")
     assert podman("exec", "db", "psql", uri, "-Atc", query) == f"pro|north|{made['branch']['id']}|$1\n"
-    assert execute(f"{URL},branch=dev", query) == [("pro", "north", made["branch"]["id"], "$1")]
+    (tmp_path / "without_options.py").write_text(
+        "import asyncio, sys, sqlalchemy.ext.asyncio as alchemy\n"
+        "async def main():\n"
+        "    async with alchemy.create_async_engine(sys.argv[1]).connect() as session:\n"
+        "        print((await session.exec_driver_sql(\"select current_setting('neon.branch_id')\")).scalar())\n"
+        "asyncio.run(main())\n"
+    )
+    of_asyncpg = URL.replace("postgresql", "postgresql+asyncpg")
+    assert shell.run(f"python without_options.py {of_asyncpg},branch=dev").strip() == made["branch"]["id"]
     assert "(PostgreSQL) 17" in podman("run", "--rm", "neon-local", "--version")
 
 
@@ -249,10 +268,33 @@ def test_the_service_of_the_workflow(shell, tmp_path):
     assert "(1 row)" in shell.run(job["steps"][0]["run"])
 
 
-def test_testcontainers(shell, tmp_path):
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("pytest -q --noconftest test_with_container.py", "1 passed"),
+        ("$INSTALLED/testcontainers-go/with_go", "from the script"),
+        ("at=$INSTALLED/testcontainers-java; java -cp $at/target/dependency/'*' $at/WithJava.java", "from the script"),
+        ("$INSTALLED/rust-target/debug/with_rust", "from the script"),
+    ],
+    ids=["python", "go", "java", "rust"],
+)
+def test_testcontainers(shell, tmp_path, command, expected):
+    (tmp_path / "init.sql").write_text("create table notes as select 'from the script' as note")
+    Authority(tmp_path).install(tmp_path)
+    files = "/tmp/testcontainers-go/postgres"
+    (tmp_path / "tls.conf").write_text(
+        f"listen_addresses = '*'\nssl = on\nssl_ca_file = '{files}/ca_cert.pem'\n"
+        f"ssl_cert_file = '{files}/server.cert'\nssl_key_file = '{files}/server.key'\n"
+    )
     engine = tmp_path / "engine"
-    shell.environment |= {"DOCKER_HOST": f"unix://{engine}", "TESTCONTAINERS_RYUK_DISABLED": "true"}
-    shell.environment |= {"TESTCONTAINERS_CONNECTION_MODE": "docker_host", "TC_HOST": "localhost"}  # there is no default route
+    shell.environment |= {
+        "DOCKER_HOST": f"unix://{engine}",
+        "TESTCONTAINERS_RYUK_DISABLED": "true",
+        "INSTALLED": str(INSTALLED),
+    }
+    # There is no default route.
+    shell.environment |= {"TESTCONTAINERS_CONNECTION_MODE": "docker_host", "TC_HOST": "localhost"}
+    shell.environment |= {"TESTCONTAINERS_HOST_OVERRIDE": "localhost"}
     with shell.background(f"podman system service --time=0 unix://{engine}"):
         wait_until(engine.exists, "podman's API")
-        assert "1 passed" in shell.run("pytest -q --noconftest test_with_container.py")
+        assert expected in shell.run(command)

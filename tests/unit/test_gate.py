@@ -111,7 +111,7 @@ def test_a_tree_that_differs_from_its_commit_is_refused(clone, name, capsys):
 
 
 def test_a_missing_program_stops_the_gate_before_a_part_can_fail_for_it(monkeypatch, tmp_path):
-    for name in ("go", "java"):
+    for name in ("go", "java", "mvn", "cargo"):
         (tmp_path / name).symlink_to("/bin/true")
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(Refusal, match="some parts need micromamba: install"):

@@ -38,7 +38,7 @@ _GRACE_S = 2
 _VARIABLES = ("NEON_", "PYTEST_", "MOLECULE_", "CLUSTER_SEQUENCE", "MAKEFLAGS", "PYTHONHASHSEED")
 _OPTIONS = {"KEEP", "KILLS", "OTHER_RELEASE", "REPEATS", "ROUND", "SCRIPT", "SECONDS", "SEED", "SHARD", "STEPS"}
 #: The parts install everything else that they need.
-_PROGRAMS = ("micromamba", "go", "java")
+_PROGRAMS = ("micromamba", "go", "java", "mvn", "cargo")
 
 
 class Refusal(Exception):

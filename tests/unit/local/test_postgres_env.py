@@ -38,6 +38,15 @@ def test_the_variables_of_the_locale_rank_as_for_initdb():
     assert list(read(environment | {"LC_ALL": "e"}, None, []).locales.values()) == ["e", "e", "e", "e", "d"]
 
 
+def test_a_certificate_counts_only_with_ssl_on(tmp_path):
+    def files(*arguments, **of_files):
+        return read({}, None, arguments).certificate(of_files, tmp_path)
+
+    assert files("--ssl_key_file=/k", ssl="on") == (tmp_path / "/k", tmp_path / "server.crt")
+    assert files("--ssl=off", ssl="on") is None
+    assert files("--ssl=on", "--ssl_key_file=/etc/ssl/private/ssl-cert-snakeoil.key") is None
+
+
 def test_the_arguments_of_postgres():
     arguments = ["--Work-Mem=7MB", "-N", "200", "-cfsync=off", "-c", "shared_preload_libraries='pg_cron, rum'", "-p5433"]
     found = read({"TZ": "Europe/Berlin", "PGPORT": "1"}, None, [*arguments, "-c", "search_path=a=b"])
