@@ -117,7 +117,8 @@ def test_the_plugin_and_the_console_work_on_other_ports_and_from_another_contain
     assert "3 passed" in shell.run("pytest -q test_orders.py")
     beside = ("run", "--rm", "--network=application", "neon-local")
     assert podman(*beside, "psql", "postgresql://postgres:secret@db/postgres", "-Atc", "show work_mem") == "7MB\n"
-    assert "password authentication failed" in podman(*beside, "psql", "postgresql://postgres:wrong@db/postgres", status=2)
+    refused = podman(*beside, "psql", "postgresql://postgres:endpoint%3Dep-a-1%3Bsecret@db/postgres", status=2)
+    assert "password authentication failed" in refused and "append ,branch=NAME" in refused
     log_in = f"""
 import json, urllib.request as web
 browser = web.build_opener(web.HTTPCookieProcessor())

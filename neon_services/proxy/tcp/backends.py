@@ -26,6 +26,7 @@ _SECRET_TAG, _CLEAR_TAG = ord("^"), b"_"  # neon_native/proxy/marks.h
 _LOGIN_MAX_BYTES = 1 << 20
 _OK, _SASL_FINAL = 0, 12  # the client answers all other requests for authentication
 _SERVER_STOPS = ("57P01", "57P02", "57P03")
+_WRONG_PASSWORD = "28P01"
 
 
 class Backend:
@@ -90,8 +91,13 @@ class Backend:
                 raise Refusal(str(error), "user", error.sqlstate, code=code.decode("latin-1"))
         return message
 
-    async def pass_login(self, client: Channel, client_timeout_s: float, *, may_end_tls: bool) -> Credential | None:
-        """Let the client log in by itself. What logs it in again, if Postgres has accepted it for a kept session."""
+    async def pass_login(
+        self, client: Channel, client_timeout_s: float, *, may_end_tls: bool, hint: str = ""
+    ) -> Credential | None:
+        """Let the client log in by itself, and return what logs it in again if Postgres has accepted it for a kept session.
+
+        The error for a wrong password gets the ``hint``.
+        """
         unsent, tag, exchange = b"", b"", list[bytes]()
         while tag not in (b"K", b"E"):
             tag, body = await self.next_message()
@@ -99,6 +105,8 @@ class Backend:
                 self.channel.end_tls()
                 self.channel.write(_CLEAR_TAG)
                 continue
+            if hint and tag == b"E" and pgwire.parse_error_response(body).sqlstate == _WRONG_PASSWORD:
+                body = body[:-1] + f"H{hint}\0\0".encode()
             unsent += pgwire.message(tag, body)
             if tag == b"R" and int.from_bytes(body[:4], "big") not in (_OK, _SASL_FINAL):
                 client.write(unsent)

@@ -60,6 +60,10 @@ from neon_services.proxy.tcp.scram_login import authenticate, channel_binding, w
 log = logging.getLogger(__name__)
 
 _TLS_HANDSHAKE = 22  # the first byte of a client that begins with TLS at once
+# SCRAM hides the password, so the proxy cannot see whether it has the prefix that clusters without a default project read.
+_DEFAULT_BRANCH_HINT = (
+    "A password cannot name an endpoint here. Use the option branch=NAME, or append ,branch=NAME to the database."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,10 +279,11 @@ class PostgresFront:
         client.held.callback(backend.channel.close)
         link.connection.abort()
         credential = None
-        if may_keep(backend.compute, startup):
+        hint = "" if host or startup.options.endpoint or startup.options.branch else _DEFAULT_BRANCH_HINT
+        if hint or may_keep(backend.compute, startup):
             async with self._computes.moves.unless_stale(backend.compute):
                 credential = await backend.pass_login(
-                    client.channel, self._timeout_s, may_end_tls=self._is_private(backend.compute)
+                    client.channel, self._timeout_s, may_end_tls=self._is_private(backend.compute), hint=hint
                 )
         else:
             client.channel.write(pgwire.message(*await backend.next_message()))
