@@ -4739,6 +4739,7 @@ components:
           - {format: date-time, description: 'A time in the retained history, instead of an LSN. Without either, the present.', type: string}
           - {type: 'null'}
           default: null
+        since_branching: {description: 'The base is this branch as it was created, or last reset or restored.', type: boolean, default: false}
         lsn:
           anyOf:
           - {description: 'An LSN in the retained history, such as 0/1A2B3C8.', type: string}

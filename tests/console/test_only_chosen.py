@@ -58,11 +58,22 @@ def test_the_second_click_of_a_double_click_does_nothing(tab, project):
     expect(tab.cells).to_have_text(["1"])
 
 
-def test_an_insert_whose_answer_is_lost_is_not_sent_again(tab, project):
-    def lose_the_answer(route):
-        route.fetch()
-        route.abort()
+def lose_the_answer(route):
+    route.fetch()
+    route.abort()
 
+
+def test_a_creation_whose_answer_is_lost_is_not_sent_again(tab, site):
+    tab.click("New project")
+    tab.dialog.get_by_label("Name").fill("only once")
+    tab.page.route("**/api/v2/projects", lose_the_answer, times=1)
+    for message in ("The server did not answer", "may have been made"):
+        tab.click("Create project", tab.dialog)
+        expect(tab.dialog.get_by_role("alert")).to_contain_text(message)
+    assert [one["name"] for one in site.api("GET", "/projects?limit=400")["projects"]].count("only once") == 1
+
+
+def test_an_insert_whose_answer_is_lost_is_not_sent_again(tab, project):
     project.sql("CREATE TABLE once (n int)")
     tab.open(f"{project.path}/tables?table=once")
     tab.click("Insert row")

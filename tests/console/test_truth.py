@@ -39,6 +39,18 @@ def test_a_subquery_is_counted_once(tab, project, query):
     assert 70 < sum(found.values()) < 105
 
 
+def test_jit_is_charged_to_no_step(tab, site):
+    project = Project(site, "compiled")
+    for name in ("jit_above_cost", "jit_inline_above_cost", "jit_optimize_above_cost"):
+        project.sql(f"ALTER DATABASE neondb SET {name} = 0")
+    project.sql("ALTER DATABASE neondb SET jit = on")
+    project.sql("CREATE TABLE small AS SELECT generate_series(1, 3) AS id")
+    tab.open(f"{project.path}/sql")
+    tab.run(f"SELECT {', '.join(f'sum(id * {n}.5)' for n in range(100))} FROM small WHERE id > 0", "Analyze")
+    expect(tab.main).to_contain_text("JIT compilation")
+    assert sum(shares(tab).values()) < 50
+
+
 @pytest.mark.parametrize(("label", "reference"), [("InitPlan 1 (returns $0)", "$0"), ("InitPlan 1", "(InitPlan 1).col1")])
 def test_the_times_of_a_plan_add_up_in_the_format_of_each_major(tab, project, label, reference):
     init = step("Result", 20, **{"Parent Relationship": "InitPlan", "Subplan Name": label})
@@ -118,8 +130,11 @@ def test_the_diffs_say_what_they_compare(tab, project):
     tab.open(f"{project.path}/changes?branch={branch}")
     tab.click("Compare")
     expect(tab.main).to_contain_text("a deleted row is only on main (parent)")
-    tab.main.get_by_label("Compare with").select_option("child")
+    tab.main.get_by_label("Compare with").select_option("child when it began")
     expect(tab.main.get_by_role("table")).to_have_count(0)
+    project.sql("INSERT INTO wide (a) VALUES (2), (3)", branch)
+    tab.click("Compare")
+    expect(tab.main.get_by_role("region", name="public.wide")).to_contain_text(re.compile("public.wide2 insertedChange"))
     project.sql("ALTER TABLE wide ADD g int", branch)
     project.api("POST", f"/branches/{branch}/databases", {"database": {"name": "own", "owner_name": "neondb_owner"}})
     tab.open(f"{project.path}/diff?branch={branch}")

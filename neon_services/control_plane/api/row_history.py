@@ -81,6 +81,7 @@ class DataDiffBody(RowsBody):
     base_branch_id: Annotated[str | None, about("Defaults to the parent; with a base LSN or time, to this branch.")] = None
     base_lsn: PastLsn | None = None
     base_timestamp: PastTime | None = None
+    since_branching: Annotated[bool, about("The base is this branch as it was created, or last reset or restored.")] = False
     lsn: PastLsn | None = None
     timestamp: PastTime | None = None
 
@@ -278,6 +279,13 @@ class RowHistoryHandlers:
         """Compare the rows of two moments or two related branches."""
         body, jobs = await read_body(request, DataDiffBody), history_jobs(self._services, request)
         project = jobs.state.project(jobs.project_id)
+        if body.since_branching:
+            if body.base_branch_id or body.base_lsn or body.base_timestamp:
+                raise Refused(422, "since_branching chooses the base: omit the base's branch, LSN and time")
+            begin, readable = await jobs.bounds(project.branch(jobs.branch_id).timeline)
+            if readable > begin:
+                raise Refused(422, "the retained history does not reach the branch's beginning: choose a later time")
+            body.base_lsn = format_lsn(Lsn(begin))
         default = jobs.branch_id if body.base_lsn or body.base_timestamp else project.branch(jobs.branch_id).parent
         if not (base := body.base_branch_id or default):
             raise Refused(422, "the branch has no parent: name another branch, or an earlier moment")

@@ -69,9 +69,18 @@ export async function getAll(path, field, query) {
   }
 }
 
-/** Makes a change, and waits for its operations. @param {string} method @param {string} path @param {object} [body] */
+/** The requests that got no answer, and that would create something again. */
+const unanswered = new Set();
+
+/** Makes a change, and waits for its operations. @param {string} method @param {string} path @param {Record<string, any>} [body] */
 export async function change(method, path, body) {
-  const answer = await request(method, path, body);
+  const text = JSON.stringify([path, body]);
+  if (unanswered.has(text)) throw new Error("This change got no answer, and may have been made. Reload the page, and check that first.");
+  const isRepeatable = method !== "POST" || (/\/(history\/\w+|start|suspend)$/.test(path) && !body?.trial);
+  const answer = await request(method, path, body).catch((error) => {
+    if (!isRepeatable && [undefined, 502, 504].includes(error.status)) unanswered.add(text);
+    throw error;
+  });
   for (let operation of answer.operations ?? []) {
     while (operation.status === "running") {
       await delay(POLL_MS);

@@ -13,6 +13,7 @@ export default async function changesPage(context) {
   const forget = () => void show(place, () => null, null);
   connection.onchange = forget;
   const names = context.branches.map(({ id, name }) => [id, id === branch.parent_id ? `${name} (parent)` : name]);
+  if (branch.parent_id) names.unshift(["", `${branch.name} when it ${branch.last_reset_at ? "was last reset" : "began"}`]);
   const fields = h(
     ".fields",
     { oninput: forget },
@@ -23,9 +24,11 @@ export default async function changesPage(context) {
   /** @param {Record<string, any>} values */
   function compare({ base, time, table }) {
     if (base === branch.id && !time) throw new Error("Choose another branch, or an earlier time.");
+    if (!base && time) throw new Error('Empty "As it was at", or choose a branch.');
     const other = `${names.find(([value]) => value === base)?.[1]}${time && ` at ${dateTime(time)}`}`;
     const legend = h("p.muted", `An inserted row is only on ${branch.name} now, and a deleted row is only on ${other}.`);
-    const body = { ...connection.login, base_branch_id: base, base_timestamp: moment(time), tables: onlyTable(table) };
+    const from = base ? { base_branch_id: base, base_timestamp: moment(time) } : { since_branching: true };
+    const body = { ...connection.login, ...from, tables: onlyTable(table) };
     return showJob(context, place, "diff", body, (report) => [report.tables.length > 0 && legend, changedTables(report)]);
   }
   const subtitle = `How the rows on ${branch.name} differ from those of a related branch, or from its own past.`;
