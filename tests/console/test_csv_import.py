@@ -31,6 +31,10 @@ REFUSED = {
     "full_name;price\na;10,50\nb;20,25\nErgebnis;30,75": "Line 4 has the total",
     "full_name;price\na;3,33\nb;3,33\nc;3,33\n;10,00\nPage 1;": "Line 5 has the total",
     "full_name\na\0": "Line 2 has a NUL",
+    "price\n12.50 €": "Line 2: 12.50 € has a unit",
+    "day\n2026-01-31 14:30 IST": "IST can mean several zones",
+    'full_name,price\r"a\rb",1\rb,much': "At line 4 of the file",
+    "price\n10\n-10\n0": "Line 4 has the total",
     "1,2": "No line names a column",
     "day\n05 01 2026": "can be 2026-01-05 or 2026-05-01",
 }
@@ -80,7 +84,7 @@ def test_the_answers_decide_what_is_stored_also_in_domains(tab, project):
     answers = {
         "Such apostrophes": "Remove them",
         "Number format": "1.234,5",
-        "Line 4": "Leave it out, with the lines below",
+        "Line 4": "Leave it out, with all lines below",
         "Years of two digits": "1930 to 2029",
         "Date format": "month/day/year",
     }
@@ -91,9 +95,47 @@ def test_the_answers_decide_what_is_stored_also_in_domains(tab, project):
     ]
 
 
+@pytest.mark.parametrize(
+    ("kind", "cells", "answers", "stored"),
+    [
+        ("date", ["26/01/31"], {"Years of two": "2000 to 2099", "Date format": "year/month/day"}, ["2026-01-31"]),
+        (
+            "timestamptz",
+            ["2026-01-31 14:30 GMT+5:30", "2026-01-31 2:30\u202fPM UTC-03:00", "2026-01-31 14:30 Etc/GMT+1"],
+            {},
+            ["2026-01-31 09:00:00+00", "2026-01-31 17:30:00+00", "2026-01-31 15:30:00+00"],
+        ),
+        ("numeric", ["12,5%"], {"The % in v": "Divide by 100"}, ["0.125"]),
+        ("numeric", ["(R$ 1,234.50)", "R$ 1,23,456.00"], {"The R$ in v": "Store the number alone"}, ["-1234.50", "123456.00"]),
+        (
+            "int",
+            [1, 2, 3, 40, 50, 90, 93],
+            {f"Line {n}": "Leave out only this line" for n in (5, 8, 9)},
+            ["1", "2", "40", "50"],
+        ),
+        ("text", ["Müller, Hans"], {}, ["Müller, Hans"]),
+    ],
+)
+def test_the_values_of_other_countries(tab, project, kind, cells, answers, stored):
+    open_import(tab, project, f"v {kind}")
+    choose(tab, "\r\n".join(["sep=;", "v", *map(str, cells)]))
+    tab.submit("Import rows", answers)
+    assert [text for (text,) in project.sql("SELECT v::text FROM t")] == stored
+
+
+def test_nothing_is_imported_after_a_preview_for_another_definition(tab, project):
+    open_import(tab, project, "v numeric")
+    choose(tab, "v\n12.3456")
+    project.sql("ALTER TABLE t ALTER v TYPE numeric(10, 2)")
+    tab.click("Import rows", tab.dialog)
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("Someone has changed the definition of t")
+    assert project.sql("TABLE t") == []
+
+
 def test_a_value_that_postgres_would_change_needs_consent(tab, project):
     open_import(tab, project, "cost money, price numeric(10, 2), day date, at timestamptz, ratio real, doc json")
     choose(tab, "cost;price;day;at;ratio;doc\n12,50 $;12,3456;31.01.2026 14:30;31.01.2026 14:30;0,1234567;{}\n;1,5;;;;")
+    tab.dialog.get_by_label("The $ in cost").select_option("Store the number alone")
     expect(tab.dialog).to_contain_text("A time without a zone is read as")
     changes = ["price", "12.3456", "12.35", "day", "2026-01-31 14:30", "2026-01-31"]
     expect(tab.dialog.get_by_role("grid").last.get_by_role("gridcell")).to_have_text(changes)

@@ -49,6 +49,44 @@ def test_a_stale_list_does_not_replace_a_newer_one(tab, project):
     expect(tab.dialog.get_by_role("alert")).to_contain_text("Someone has changed the Postgres settings")
 
 
+def test_a_stale_page_deletes_no_branch_that_was_recovered_or_renamed(tab, site):
+    project = Project(site, "recovered")
+    path = f"/branches/{(branch := project.add_branch('old'))}"
+    project.api("DELETE", path)
+    tab.open(f"{project.path}/branches")
+    project.api("POST", f"{path}/recover", {})
+    tab.click("Delete permanently")
+    tab.click("Delete permanently", tab.dialog)
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("Someone has changed the branch old")
+    tab.click("Cancel", tab.dialog)
+    tab.open(f"{project.path}/branch?branch={branch}")
+    project.api("PATCH", path, {"branch": {"name": "keep"}})
+    tab.main.get_by_role("button", name="Delete").last.click()
+    tab.dialog.get_by_label("Type old to confirm").fill("old")
+    tab.click("Delete branch", tab.dialog)
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("Someone has changed the branch old")
+    assert "keep" in project.branches()
+
+
+def test_no_role_and_no_maximum_changes_unasked(tab, project):
+    project.api("PUT", "/grants", {"group": "ops", "role": "owner"})
+    tab.open(f"{project.path}/access")
+    tab.click("Add a group")
+    tab.dialog.get_by_label("Group").fill("ops")
+    tab.click("Add group", tab.dialog)
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("ops is owner already")
+    tab.click("Cancel", tab.dialog)
+    tab.click("Change")
+    project.api("PUT", "/grants", {"group": "ops", "role": None})
+    tab.click("Save", tab.dialog)
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("Someone has changed the role of ops")
+    tab.open(f"{project.path}/branch")
+    tab.click("Edit")
+    tab.dialog.get_by_label("Minimum compute units").fill("4")
+    tab.click("Save", tab.dialog)
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("The minimum is above the maximum")
+
+
 def test_the_second_click_of_a_double_click_does_nothing(tab, project):
     project.sql("CREATE TABLE clicks ()")
     tab.open(f"{project.path}/sql")
@@ -64,20 +102,23 @@ def lose_the_answer(route):
 
 
 def test_a_creation_whose_answer_is_lost_is_not_sent_again(tab, site):
-    tab.click("New project")
+    tab.open("/keys")
+    tab.click("New API key")
     tab.dialog.get_by_label("Name").fill("only once")
-    tab.page.route("**/api/v2/projects", lose_the_answer, times=1)
+    tab.page.route("**/api/v2/api_keys", lose_the_answer, times=1)
     for message in ("The server did not answer", "may have been made"):
-        tab.click("Create project", tab.dialog)
+        tab.click("Create key", tab.dialog)
         expect(tab.dialog.get_by_role("alert")).to_contain_text(message)
-    assert [one["name"] for one in site.api("GET", "/projects?limit=400")["projects"]].count("only once") == 1
+    assert [one["name"] for one in site.api("GET", "/api_keys")].count("only once") == 1
 
 
 def test_an_insert_whose_answer_is_lost_is_not_sent_again(tab, project):
     project.sql("CREATE TABLE once (n int)")
     tab.open(f"{project.path}/tables?table=once")
     tab.click("Insert row")
-    tab.page.route("**/sql", lose_the_answer, times=1)
+    tab.page.route(
+        "**/sql", lambda route: lose_the_answer(route) if "INSERT" in (route.request.post_data or "") else route.fallback()
+    )
     for message in ("The server did not answer", "may have been made"):
         tab.click("Insert row", tab.dialog)
         expect(tab.dialog.get_by_role("alert")).to_contain_text(message)

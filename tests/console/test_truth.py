@@ -86,6 +86,16 @@ def test_a_cut_or_empty_list_of_transactions_says_so(tab, project):
         expect(tab.main).to_contain_text(message)
 
 
+def test_a_cut_list_of_statements_says_so(tab, site):
+    project = Project(site, "varied")
+    with project.connect() as session:
+        for n in range(1, 71):
+            session.execute(f"SELECT {', '.join('1' * n)}")
+    project.api("POST", f"{project.endpoint}/suspend")
+    tab.open(f"{project.path}/queries")
+    expect(tab.main.get_by_role("region", name="Statements")).to_contain_text(re.compile(r"50 of 7\d statements"))
+
+
 def test_a_transaction_before_a_restore_is_listed(tab, site):
     project = Project(site, "restored")
     project.sql("CREATE TABLE t AS SELECT 1 AS n")

@@ -9,6 +9,16 @@ from tests.support.site_support import Project
 pytestmark = [pytest.mark.long]
 
 
+def test_a_refusal_of_the_api_has_the_time_zone_of_the_form(tab, project):
+    tab.open(f"{project.path}/branches")
+    tab.click("New branch")
+    tab.dialog.get_by_label("Name").fill("future")
+    tab.dialog.get_by_label("Contents").select_option("past")
+    tab.dialog.get_by_label("Time").fill("2099-01-01T10:00")
+    tab.click("Create branch", tab.dialog)
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("2099, 10:00")
+
+
 def test_a_masked_branch_is_refreshed_after_a_migration(tab, site):
     project = Project(site, "migrated")
     project.sql("CREATE TABLE people AS SELECT 1 AS id, 'secret' AS name, 2 AS gone")

@@ -81,6 +81,7 @@ export function reset(context) {
     checkbox("keep", `Keep the present state as ${kept}`, branch.default),
   ];
   confirmLoss({ title: `Reset ${branch.name}`, losses, more, label: "Reset branch" }, async ({ source, keep }) => {
+    await context.requireFresh(branches.filter(({ id }) => [branch.id, source].includes(id)));
     await change("POST", `${context.branchPath}/restore`, { source_branch_id: source, preserve_under_name: keep && kept });
     await context.done(`Reset ${branch.name}`);
   });
@@ -120,6 +121,7 @@ export function remove(context) {
     ...context.branchEndpoints.map((endpoint) => `Connection strings for ${endpoint.id} stop working.`),
   ];
   confirmLoss({ title: `Delete ${name}`, losses, typed: name, label: "Delete branch" }, async () => {
+    await context.requireFresh();
     await change("DELETE", context.branchPath);
     await context.done(`Deleted ${name}`, context.link("branches", { branch: null }));
   });

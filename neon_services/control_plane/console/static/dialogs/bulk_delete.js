@@ -26,6 +26,7 @@ export function removeBranches(context, ids) {
     progress,
   ];
   confirmLoss({ title: `Delete ${amount}`, losses, more, typed: `delete ${ids.size}`, label: `Delete ${amount}` }, async () => {
+    await context.requireFresh(branches);
     const refused = [];
     for (const [at, { id, name }] of branches.entries()) {
       progress.textContent = `Deleting ${name}, ${at + 1} of ${ids.size}…`;

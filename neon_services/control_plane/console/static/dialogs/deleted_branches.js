@@ -20,11 +20,14 @@ function recover(context, { id, name, parent_id: parentId }) {
 }
 
 /** @param {Context} context @param {any} branch */
-function purge(context, { id, name }) {
+function purge(context, branch) {
+  const { id, name } = branch;
   const losses = [`The data of ${name} is deleted now. This cannot be undone.`];
-  confirmLoss({ title: `Delete ${name} permanently`, losses, label: "Delete permanently" }, () =>
-    change("DELETE", `${context.projectPath}/branches/${id}?hard_delete=true`).then(() => context.done(`Deleted ${name} permanently`)),
-  );
+  confirmLoss({ title: `Delete ${name} permanently`, losses, label: "Delete permanently" }, async () => {
+    await context.requireFresh([branch]); // the request would also delete a branch that someone has recovered
+    await change("DELETE", `${context.projectPath}/branches/${id}?hard_delete=true`);
+    await context.done(`Deleted ${name} permanently`);
+  });
 }
 
 /** @param {Context} context */

@@ -79,6 +79,9 @@ export function edit(context, endpoint) {
   ];
   const switches = ["standby", "keep_sessions", "disabled", ...(endpoint.pooler_notice ? [] : ["pooler_enabled"])];
   ask(`Edit ${endpoint.id}`, fields, "Save", async (values) => {
+    // The API would raise a maximum that the request does not name.
+    if (Number(values.autoscaling_limit_min_cu) > Number(values.autoscaling_limit_max_cu))
+      throw new Error("The minimum is above the maximum. Raise the maximum too.");
     const entered = [
       ...["autoscaling_limit_min_cu", "autoscaling_limit_max_cu", "suspend_timeout_seconds"].map((name) => [
         name,

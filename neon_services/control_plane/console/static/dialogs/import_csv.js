@@ -43,7 +43,7 @@ function decode(bytes, encoding) {
 
 /** Returns each value as the column would store it, and whether that loses something. @param {import("../lib/relations.js").Column} column @param {(string | null)[]} values */
 function conversion({ type, base_type: base }, values) {
-  const wide = IS_NUMBER.test(base) ? "numeric" : IS_DATE.test(base) ? "timestamptz" : `${base}::text`;
+  const wide = IS_NUMBER.test(base) ? "numeric" : IS_DATE.test(base) ? "timestamptz" : base === "name" ? "text" : `${base}::text`;
   // A cast from a float to numeric drops digits, and the text of money has its currency.
   const stored = `given::${type}${IS_NUMBER.test(base) && base !== "money" ? "::text" : ""}`;
   return `SELECT /* console */ CASE WHEN given IS NOT NULL THEN given::${type}::text END,
@@ -94,7 +94,7 @@ function summary({ columns, rows, above, below, computed }, { stored, zone }) {
   const notes = [
     `${count(rows.length, "row")}. These lines show what Postgres will store.`,
     above && `Left out: ${count(above, "line")} above the header.`,
-    below && `Left out: ${count(below, "line")} at the end.`,
+    below && `Left out: ${count(below, "line")} of totals or below them.`,
     ...computed.map(({ name }) => `Left out: ${name}, which Postgres computes.`),
     columns.some(({ base_type: type }) => type === "timestamp with time zone") && `A time without a zone is read as ${zone}.`,
   ];

@@ -29,6 +29,7 @@ export function refresh(context) {
     source.branch && mayUse(context.project, source.branch) ? h("div", review) : h("p.muted", "Only an owner can give them."),
   ];
   confirmLoss({ title: `Refresh ${name}`, losses, more, label: "Refresh branch" }, async () => {
+    await context.requireFresh();
     await change("POST", `${context.branchPath}/anonymize`, { masking_rules: masking?.rules() });
     await context.done(`Refreshed ${name}`);
   });

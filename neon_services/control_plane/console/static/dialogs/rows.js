@@ -3,7 +3,8 @@
 import { fill, h } from "../lib/dom.js";
 import { highlight } from "../lib/editor.js";
 import { count } from "../lib/format.js";
-import { ask, confirmLoss, field, select } from "../lib/forms.js";
+import { ask, confirmLoss, field, requireUnchanged, select } from "../lib/forms.js";
+import { describe } from "../lib/relations.js";
 import { deleteRows, insertRow, updateRow } from "../lib/row_sql.js";
 import { runScript } from "../lib/sql.js";
 import { code, failure, toast, warning } from "../lib/ui.js";
@@ -21,9 +22,11 @@ export async function write(table, statement) {
   if (statement === table.unanswered)
     throw new Error("This change got no answer, and may have been made. Reload the page, and check the table first.");
   const { results, error } = await table.connection.use(async (uri) => {
-    table.unanswered = statement;
     // Leaving the page does not cancel it, because the user could not tell whether it had committed.
-    const outcome = await runScript(uri, statement, new AbortController().signal).catch((failed) => {
+    const [{ relation }, { signal }] = [table, new AbortController()];
+    requireUnchanged(`the definition of ${relation.name}`, relation, await describe(uri, relation.schema, relation.name, signal));
+    table.unanswered = statement;
+    const outcome = await runScript(uri, statement, signal).catch((failed) => {
       if (failed.status) table.unanswered = undefined;
       throw failed;
     });

@@ -1,5 +1,7 @@
 // The client of /api/v2. The API key is sent once and never stored.
 
+import { dateTime } from "./format.js";
+
 const CSRF = "csrf";
 const POLL_MS = 1000;
 /** Of the entries in localStorage that the user has saved on purpose, which a logout keeps. */
@@ -11,6 +13,25 @@ export const SAVED_PREFIX = "saved ";
  */
 export const session = {};
 let clockOffset = 0;
+
+/** The forms' labels for the fields and the options of the command line that messages name. @type {Record<string, string>} */
+const LABELS = {
+  "--confirm (confirm in the API)": "Confirm the doubts",
+  "--try --confirm": "Try on a new branch",
+  "--except-column": "Except these columns",
+  "--fire-triggers": "Let triggers fire",
+  "--table": "Only these tables",
+  "settings.allowed_ips.ips": "Allowed IP addresses",
+  autoscaling_limit_min_cu: "Minimum compute units",
+  autoscaling_limit_max_cu: "Maximum compute units",
+  history_retention_seconds: "Days of history",
+};
+
+/** Returns a message of the API with the forms' labels and the browser's time zone. @param {string} message */
+export const inFormWords = (message) =>
+  Object.entries(LABELS)
+    .reduce((text, [name, label]) => text.replaceAll(name, `"${label}"`), message)
+    .replace(/\d{4}-\d\d-\d\dT[\d:.]+Z/g, (time) => (Date.parse(time) ? dateTime(time) : time));
 
 /** The cluster's time: a browser whose clock is wrong must not choose a wrong restore point. */
 export const now = () => Date.now() + clockOffset;
@@ -51,6 +72,7 @@ async function request(method, path, body, headers = { "X-CSRF-Token": localStor
   } catch (error) {
     if (error.status === 401 && session.name)
       endSession(`Your session has expired, or ${session.key_id ? "its API key was revoked" : "an admin has removed you"}.`);
+    error.message = inFormWords(error.message);
     throw error;
   }
 }
@@ -69,16 +91,16 @@ export async function getAll(path, field, query) {
   }
 }
 
-/** The requests that got no answer, and that would create something again. */
+/** The paths of requests that got no answer, and that would create something again. */
 const unanswered = new Set();
 
 /** Makes a change, and waits for its operations. @param {string} method @param {string} path @param {Record<string, any>} [body] */
 export async function change(method, path, body) {
-  const text = JSON.stringify([path, body]);
-  if (unanswered.has(text)) throw new Error("This change got no answer, and may have been made. Reload the page, and check that first.");
   const isRepeatable = method !== "POST" || (/\/(history\/\w+|start|suspend)$/.test(path) && !body?.trial);
+  if (!isRepeatable && unanswered.has(path))
+    throw new Error("The last such change got no answer, and may have been made. Reload the page, and check that first.");
   const answer = await request(method, path, body).catch((error) => {
-    if (!isRepeatable && [undefined, 502, 504].includes(error.status)) unanswered.add(text);
+    if (!isRepeatable && [undefined, 502, 504].includes(error.status)) unanswered.add(path);
     throw error;
   });
   for (let operation of answer.operations ?? []) {

@@ -2,6 +2,7 @@
 
 import { get, getAll, search, segment, session } from "./api.js";
 import { fill, h } from "./dom.js";
+import { requireUnchanged } from "./forms.js";
 import { status, toast } from "./ui.js";
 
 const STATES = {
@@ -80,6 +81,17 @@ export class Context {
     if (this.signal.aborted) return;
     if (link) history.pushState(null, "", link);
     await this.render();
+  }
+
+  /** Throws unless the project and these branches still have the names and the state that the user has confirmed. @param {any[]} branches */
+  async requireFresh(branches = [this.branch]) {
+    const present = Object.create(this);
+    await present.load();
+    const byId = new Map([...present.branches, ...present.deletedBranches].map((branch) => [branch.id, branch]));
+    /** @param {any} branch */
+    const facts = (branch) => [branch?.name, branch?.default, branch?.last_reset_at, branch?.recovery?.deleted_at];
+    requireUnchanged("the project's name", this.project.name, present.project.name);
+    for (const branch of branches) requireUnchanged(`the branch ${branch.name}`, facts(branch), facts(byId.get(branch.id)));
   }
 
   /** Updates every endpointState() on the page. */

@@ -12,35 +12,42 @@ const TOTAL_WITHIN = 10;
 export const IS_TEXT = /^(text|citext|bpchar|character varying)$/;
 export const IS_NUMBER = /^(smallint|integer|bigint|real|double precision|money|numeric)$/;
 export const IS_DATE = /^(date$|timestamp.*zone$)/;
-const LOCAL_DATE = /^(\d\d?)[./ -] ?(\d\d?)[./ -] ?(\d{4}|\d\d)(?!\d)(.*)$/;
+const LOCAL_DATE = /^(\d\d?)[./ -] ?(\d\d?)[./ -] ?(\d{4}|\d\d?)(?!\d)(.*)$/;
+const TIME = /^[\d:.]+ ?([AP]M)?$/i;
+const UNIT = /\s*([A-Z]{0,2}\p{Sc}|\b[A-Z]{3}\b|%)\s*/u;
 /** Postgres reads these in the same way under every DateStyle. */
 const CLEAR_DATE = /^(\d{4}[./-]\d\d?[./-]\d|\d{8}(?![\d.,])|[+-]?infinity$)|[a-z]{3}.*\d{4}/i;
 /** @type {Record<string, number>} */
 const CENTURIES = { "1900 to 1999": 1900, "1930 to 2029": 1930, "2000 to 2099": 2000 };
-const TRUE = /^(wahr|vrai|verdadero|verdadeiro|vero|waar|sant|sann|sand|tosi|prawda|истина)$/i;
-const FALSE = /^(falsch|faux|falso|onwaar|falskt?|usann|epätosi|fałsz|ложь)$/i;
+const TRUE = /^(wahr|vrai|verdadero|verdadeiro|vero|waar|sant|sann|sand|tosi|prawda|истина|ja|oui|s[iíì]|sim|да)$/i;
+const FALSE = /^(falsch|faux|falso|onwaar|falskt?|usann|epätosi|fałsz|ложь|nein|non|não|nee|nej|нет)$/i;
 
 /** @param {string} group @param {string} mark @returns {(text: string) => string | undefined} */
 function numberReader(group, mark) {
-  const pattern = new RegExp(`^([+-]?(?:\\d*|[1-9]\\d{0,2}(?:[${group}\\s'’]\\d{3})+))(?:[${mark}](\\d*))?(e[+-]?\\d+)?$`, "i");
+  const pattern = new RegExp(`^([+-]?(?:\\d*|[1-9]\\d?(?:[${group}]\\d\\d)+[${group}]\\d{3}|[1-9]\\d{0,2}(?:[${group}\\s'’]\\d{3})+))(?:[${mark}](\\d*))?(e[+-]?\\d+)?$`, "i");
   return (text) => {
     const [all, whole, fraction, exponent] = text.replace("−", "-").match(pattern) ?? [];
     return all && `${whole.replace(/[^\d-]/g, "")}${fraction ? `.${fraction}` : ""}${exponent ?? ""}`;
   };
 }
 
-/** @param {number} day @param {number} month their places @returns {(text: string) => string | undefined} */
-const dateReader = (day, month) => (text) => {
+/** @param {number} day @param {number} month @param {number} year their places @param {number} from the first year of two digits */
+const dateReader = (day, month, year, from) => (/** @type {string} */ text) => {
   const parts = text.match(LOCAL_DATE);
-  if (!parts || Number(parts[month]) > 12) return undefined;
-  return `${parts[3]}-${parts[month].padStart(2, "0")}-${parts[day].padStart(2, "0")}${parts[4]}`;
+  if (!parts || Number(parts[month]) > 12 || Number(parts[day]) > 31 || parts[year].length === 1) return undefined;
+  const whole = parts[year].length === 4 ? parts[year] : from + ((Number(parts[year]) + 100 - (from % 100)) % 100);
+  return `${whole}-${parts[month].padStart(2, "0")}-${parts[day].padStart(2, "0")}${parts[4]}`;
 };
 
 /** @typedef {Record<string, (text: string) => string | undefined>} Formats */
 /** @type {Formats} */
 const NUMBERS = { "1,234.5": numberReader(",", "."), "1.234,5": numberReader(".", ",") };
-/** @type {Formats} */
-const DATES = { "day/month/year": dateReader(1, 2), "month/day/year": dateReader(2, 1) };
+/** @param {number} from @returns {Formats} */
+const dateFormats = (from) => ({
+  "day/month/year": dateReader(1, 2, 3, from),
+  "month/day/year": dateReader(2, 1, 3, from),
+  "year/month/day": dateReader(3, 2, 1, from),
+});
 
 /** Those that are not empty. @param {string} text @param {string} separator @returns {Line[]} */
 function lines(text, separator, most = Infinity, isPadded = false) {
@@ -54,7 +61,7 @@ function lines(text, separator, most = Infinity, isPadded = false) {
       if (most === Infinity && plain?.startsWith('"'))
         throw new Error(`Line ${next}: a quoted value does not end. Close it, and double the quotes inside it.`);
       row.cells.push(quoted?.replaceAll('""', '"') ?? ((isPadded ? plain.trim() : plain) || null));
-      next += quoted?.match(/\n/g)?.length ?? 0;
+      next += quoted?.match(/\r\n?|\n/g)?.length ?? 0;
       end = after;
     }
     if (row.cells.some((one) => one?.trim())) found.push(row);
@@ -73,7 +80,8 @@ function columnOf(columns, title) {
 
 /** The line near the top that names the most columns. @param {string} text @param {Column[]} columns */
 function findHeader(text, columns) {
-  const candidates = SEPARATORS.flatMap((separator) =>
+  const declared = SEPARATORS.filter((separator) => text.startsWith(`sep=${separator}`));
+  const candidates = (declared.length ? declared : SEPARATORS).flatMap((separator) =>
     lines(text, separator, HEADER_WITHIN).map(({ cells }, at) => {
       const isPadded = cells.length > 1 && cells.slice(1).every((title) => title?.startsWith(" "));
       return { separator, at, isPadded, named: cells.filter((title) => columnOf(columns, title)).length };
@@ -103,45 +111,72 @@ function normalize(rows, places, formats, noun, answer) {
     return text;
   });
   rewrite(rows, places, (text, line) => {
-    const [one, other = one] = fitting.map((name) => formats[name](text));
-    if (one !== other) fitting = [answer(`${noun} format`, fitting, `Line ${line}: ${text} can be ${one} or ${other}.`)];
+    const readings = [...new Set(fitting.map((name) => formats[name](text)))];
+    if (readings.length > 1) fitting = [answer(`${noun} format`, fitting, `Line ${line}: ${text} can be ${readings.join(" or ")}.`)];
     return formats[fitting[0]](text) || text;
   });
 }
 
+/** Rewrites the zones that Postgres would misread. @param {string} text @param {number} line */
+function clearZone(text, line) {
+  const [, name] = text.match(/:.*\b(?!UTC|GMT)([A-Z]{3,5})$/) ?? [];
+  if (name) throw new Error(`Line ${line}: the abbreviation ${name} can mean several zones. Write an offset, such as +05:30.`);
+  // To Postgres, as to POSIX, GMT+9 is west of Greenwich.
+  return text.replace(/\s/g, " ").replace(/(?<![/\w])(?:GMT|UTC) ?(?=[+-]\d)/i, "");
+}
+
 /** @param {Line[]} rows @param {number[]} places @param {Answer} answer */
 function normalizeDates(rows, places, answer) {
+  let from = 0;
   rewrite(rows, places, (text, line) => {
-    const [, first, second, year, rest] = text.match(LOCAL_DATE) ?? [];
-    if (year?.length !== 2) return text;
-    const from = CENTURIES[answer("Years of two digits", Object.keys(CENTURIES), `Line ${line}: ${text} names no century.`)];
-    return `${first}/${second}/${from + ((Number(year) + 100 - (from % 100)) % 100)}${rest}`;
+    if (text.match(LOCAL_DATE)?.[3].length !== 4 && LOCAL_DATE.test(text))
+      from = CENTURIES[answer("Years of two digits", Object.keys(CENTURIES), `Line ${line}: ${text} names no century.`)];
+    return text;
   });
-  normalize(rows, places, DATES, "Date", answer);
+  normalize(rows, places, dateFormats(from), "Date", answer);
   rewrite(rows, places, (text, line) => {
     if (CLEAR_DATE.test(text)) return text;
     throw new Error(`Line ${line}: ${text} is no clear date. Format its column like 2026-01-31, and save the file again.`);
   });
 }
 
-/** Whether the last number is the sum of the others, each of which may be rounded. @param {(string | null)[]} cells */
-function endsInSum(cells) {
-  const parts = cells.filter((text) => Number(text)).map(String);
-  if (parts.length < 3 || !Number(cells.at(-1))) return false;
-  const rounding = parts.reduce((sum, text) => sum + 0.5 / 10 ** (text.split(".")[1]?.length ?? 0), 0);
-  const total = Number(parts.pop());
-  return Math.abs(parts.reduce((sum, text) => sum + Number(text), 0) - total) <= Math.min(rounding, Math.abs(total) / 100);
+/** Reads brackets as a minus, and asks about a currency or a percent sign. @param {Line[]} rows @param {number} at @param {string} name @param {Answer} answer */
+function removeUnits(rows, at, name, answer) {
+  /** @type {string} */
+  let first;
+  rewrite(rows, [at], (cell, line) => {
+    const text = cell.replace(/^\((.*\d.*)\)$/, "-$1");
+    const [whole, unit] = (/\d/.test(text) && text.match(UNIT)) || [];
+    if (!whole) return text;
+    if (unit !== (first ??= unit)) throw new Error(`Line ${line}: ${name} has both ${first} and ${unit}. Use one unit.`);
+    const options = ["Store the number alone", ...(unit === "%" ? ["Divide by 100"] : [])];
+    const isAlone = answer(`The ${unit} in ${name}`, options, `Line ${line}: ${cell} has a unit.`) === options[0];
+    return text.replace(whole, "") + (isAlone ? "" : "e-2");
+  });
 }
 
-/** Removes a total and its footer if the user says so, and returns the number of those lines. @param {Line[]} rows @param {number[]} places @param {Answer} answer */
-function removeTotal(rows, places, answer) {
-  for (let end = Math.max(1, rows.length - TOTAL_WITHIN); end <= rows.length; end++) {
-    if (!places.some((at) => endsInSum(rows.slice(0, end).map(({ cells }) => cells[at])))) continue;
+/** Whether the last number is the sum of the others, each of which may be rounded. @param {(string | null)[]} cells */
+function endsInSum(cells) {
+  const [parts, last] = [cells.slice(0, -1).filter((text) => Number(text)).map(String), cells.at(-1)];
+  if (parts.length < 2 || !last) return false;
+  const rounding = [...parts, last].reduce((sum, text) => sum + 0.5 / 10 ** (text.split(".")[1]?.length ?? 0), 0);
+  const difference = parts.reduce((sum, text) => sum + Number(text), -Number(last));
+  return Math.abs(difference) <= Math.min(rounding, Math.abs(Number(last)) / 100 + 1e-9);
+}
+
+/** Removes the totals and the footer that the user chooses, and returns the number of those lines. @param {Line[]} rows @param {number[]} places @param {Answer} answer */
+function removeTotals(rows, places, answer) {
+  const [before, options] = [rows.length, ["Leave out only this line", "Leave it out, with all lines below", "Import it as a row"]];
+  for (let end = Math.max(1, rows.length - TOTAL_WITHIN), group = 0; end <= rows.length; end++) {
+    const isSumFrom = (/** @type {number} */ start) => places.some((at) => endsInSum(rows.slice(start, end).map(({ cells }) => cells[at])));
+    if (![...new Set([0, group])].some(isSumFrom)) continue;
     const { line } = rows[end - 1];
-    const options = ["Leave it out, with the lines below", "Import it as a row"];
-    if (answer(`Line ${line}`, options, `Line ${line} has the total of the lines above.`) === options[0]) return rows.splice(end - 1).length;
+    const choice = answer(`Line ${line}`, options, `Line ${line} has the total of lines above it.`);
+    if (choice === options[2]) continue;
+    group = --end;
+    rows.splice(end, choice === options[0] ? 1 : Infinity);
   }
-  return 0;
+  return before - rows.length;
 }
 
 /** @param {string} text @param {Column[]} all @param {Answer} answer */
@@ -170,9 +205,14 @@ export function readTable(text, all, answer) {
     const reason = `Line ${line}: ${cell} begins with the apostrophe that an export puts before a possible formula.`;
     return cell.slice(answer("Such apostrophes", ["Remove them", "Keep them"], reason) === "Remove them" ? 1 : 0);
   });
-  rewrite(rows, ofType(/^money$/), (cell) => cell.replace(/\s*\p{Sc}\s*/u, "") || cell);
+  for (const at of ofType(IS_NUMBER)) removeUnits(rows, at, columns[at].name, answer);
   normalize(rows, ofType(IS_NUMBER), NUMBERS, "Number", answer);
-  const below = removeTotal(rows, ofType(IS_NUMBER).filter((at) => !columns[at].key), answer);
+  const below = removeTotals(rows, ofType(IS_NUMBER).filter((at) => !columns[at].key), answer);
+  rewrite(rows, ofType(/^(date$|time.*zone$)/), clearZone);
+  rewrite(rows, ofType(/^time without time zone$/), (cell, line) => {
+    if (TIME.test(cell)) return cell;
+    throw new Error(`Line ${line}: ${cell} is more than a time of day. Format its column like 14:30:00.`);
+  });
   normalizeDates(rows, ofType(IS_DATE), answer);
   rewrite(rows, ofType(/^(smallint|integer|bigint)$/), (cell) => cell.replace(/(?<=\d)\.0+$/, ""));
   rewrite(rows, ofType(/^boolean$/), (cell) => cell.replace(TRUE, "true").replace(FALSE, "false"));

@@ -25,10 +25,10 @@ export function input(name, attributes = {}) {
   return h("input", { name, pattern, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...attributes });
 }
 
-/** For a value that the API replaces as a whole. @param {string} name @param {unknown} shown @param {unknown} present */
+/** For a value that a change replaces as a whole, or that the user has relied on. @param {string} name @param {unknown} shown @param {unknown} present */
 export function requireUnchanged(name, shown, present) {
   if (JSON.stringify(shown) !== JSON.stringify(present))
-    throw new Error(`Someone has changed ${name} since this page was loaded. Nothing was saved. Reload the page.`);
+    throw new Error(`Someone has changed ${name} since this page was loaded. Nothing was done. Reload the page.`);
 }
 
 /** @param {string} label @param {() => void} oninput */

@@ -89,7 +89,7 @@ function settle({ JIT: jit, "Execution Time": whole }, nodes) {
   return [
     ["Execution Time", whole],
     ["Steps", steps],
-    ...(compiling ? [[first ? "JIT compilation" : "JIT compilation of all processes, within the steps", compiling]] : []),
+    ...(compiling ? [[first ? "JIT compilation" : "JIT compilation, summed over parallel processes and included above", compiling]] : []),
     ["Outside the steps", Math.max(0, whole - steps - (first ? compiling : 0))],
   ];
 }
@@ -157,7 +157,7 @@ export function planView(json, note) {
     const times = [
       ...("Execution Time" in explained ? [["Planning Time", explained["Planning Time"]], ...settle(explained, nodes)] : []),
       .../** @type {Plan[]} */ (explained.Triggers ?? []).map((one) => [
-        `Trigger ${one["Constraint Name"] ?? one["Trigger Name"]}`,
+        `Trigger ${one["Constraint Name"] ?? one["Trigger Name"]}, included above`,
         one.Time,
       ]),
     ];

@@ -1,6 +1,6 @@
 // Runs history jobs, and shows the changed rows that they find.
 
-import { change, get } from "./api.js";
+import { change, get, inFormWords } from "./api.js";
 import { fill, h } from "./dom.js";
 import { count, number } from "./format.js";
 import { button, card, empty, loading, show, warning } from "./ui.js";
@@ -24,17 +24,6 @@ import { button, card, empty, loading, show, warning } from "./ui.js";
  */
 
 const CELL_CHARACTERS = 300;
-/** The fields for the options of the command line, which a job's messages name. @type {Record<string, string>} */
-const FIELDS = {
-  "--confirm (confirm in the API)": "Confirm the doubts",
-  "--try --confirm": "Try on a new branch",
-  "--except-column": "Except these columns",
-  "--fire-triggers": "Let triggers fire",
-  "--table": "Only these tables",
-};
-
-/** @param {string} message */
-const inFormWords = (message) => Object.entries(FIELDS).reduce((text, [option, label]) => text.replaceAll(option, `"${label}"`), message);
 
 /**
  * @param {import("./context.js").Context} context @param {Element} place @param {string} kind @param {object} body

@@ -1,14 +1,19 @@
 import { change, get, session } from "../lib/api.js";
 import { h } from "../lib/dom.js";
-import { ask, confirmLoss, field, input, select } from "../lib/forms.js";
+import { ask, confirmLoss, field, input, requireUnchanged, select } from "../lib/forms.js";
 import { members, ROLES } from "../lib/rights.js";
 import { actions, badge, button, empty, heading, table } from "../lib/ui.js";
 
 /** @typedef {import("../lib/context.js").Context} Context */
 /** @typedef {{name: string, role: string | null, user_id?: string, group?: string}} Grant */
 
-/** @param {Context} context @param {Grant} grant */
-async function save(context, { name, role, user_id, group }) {
+/** @param {Context} context @param {Grant} grant @param {string | null} [shown] the role that it replaces */
+async function save(context, { name, role, user_id, group }, shown) {
+  /** @type {{grants: Grant[]}} */
+  const { grants } = await get(`${context.projectPath}/grants`);
+  const present = grants.find((grant) => (group ? grant.group === group : grant.user_id === user_id))?.role;
+  if (present && !shown) throw new Error(`${name} is ${present} already. To give another role, choose "Change" in the list.`);
+  requireUnchanged(`the role of ${name}`, shown, present);
   await change("PUT", `${context.projectPath}/grants`, { role, user_id, group });
   await context.done(role ? `${name} is ${role}` : `Removed ${name}`);
 }
@@ -39,7 +44,7 @@ function addGroup(context) {
 /** @param {Context} context @param {Grant} grant */
 function edit(context, grant) {
   ask(`Role of ${grant.name}`, field("Role", select("role", ROLES, grant.role ?? "")), "Save", (/** @type {any} */ { role }) =>
-    save(context, { ...grant, role }),
+    save(context, { ...grant, role }, grant.role),
   );
 }
 
@@ -47,7 +52,7 @@ function edit(context, grant) {
 function remove(context, grant) {
   const losses = [`${grant.name} loses this role at once, also for personal keys and personal database logins.`];
   const more = h("p", "Other database passwords that were read stay valid until you reset them.");
-  confirmLoss({ title: `Remove ${grant.name}`, losses, more, label: "Remove" }, () => save(context, { ...grant, role: null }));
+  confirmLoss({ title: `Remove ${grant.name}`, losses, more, label: "Remove" }, () => save(context, { ...grant, role: null }, grant.role));
 }
 
 /** @param {Context} context */

@@ -105,6 +105,8 @@ function branchAt(context, time) {
 
 function confirmRestore(context, time) {
   const { id, name } = context.branch;
+  const oldest = now() - context.project.history_retention_seconds * 1000;
+  if (time < oldest) throw new Error(`History is kept since ${dateTime(oldest)}. Choose a later time, or restore a snapshot.`);
   const losses = [
     `Every database of ${name} loses what was committed after ${dateTime(time)}: the last ${duration((now() - time) / 1000)}.`,
     "Connections are closed and unlogged tables are emptied. Replication slots are dropped; subscriptions are disabled.",
@@ -112,6 +114,7 @@ function confirmRestore(context, time) {
   const kept = input("kept", { required: true, value: `${name.slice(0, 200)}_old_${stamp(now())}` });
   const more = field("Keep the present state as", kept, `To undo the restore, restore ${name} to a time just before it.`);
   confirmLoss({ title: `Restore ${name}`, losses, more, label: "Restore branch" }, async () => {
+    await context.requireFresh();
     await change("POST", `${context.branchPath}/restore`, {
       source_branch_id: id,
       source_timestamp: new Date(time),

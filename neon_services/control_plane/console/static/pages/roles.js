@@ -76,6 +76,7 @@ function databasesCard(context, roles, databases) {
       "Only a restore of the branch brings them back.",
     ];
     confirmLoss({ title: `Delete ${name}`, losses, typed: name, label: "Delete database" }, async () => {
+      await context.requireFresh();
       await change("DELETE", `${path}/${segment(name)}`);
       await context.done(`Deleted ${name}`);
     });

@@ -28,6 +28,7 @@ function remove(context) {
       label: "Delete project",
     },
     async () => {
+      await context.requireFresh([]);
       const deleted = await change("DELETE", context.projectPath);
       if (deleted.warning) toast(new Error(deleted.warning));
       await context.done(`Deleted ${project.name}`, "#/projects");

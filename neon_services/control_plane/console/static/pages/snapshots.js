@@ -37,7 +37,7 @@ function scheduleCard(context, schedule) {
         select("frequency", frequencies, "daily", { onchange: (event) => (hour.disabled = event.target.value === "hourly") }),
       ),
       field("Hour (UTC)", hour),
-      field("Days to keep", input("days", { type: "number", min: 1, value: 14, required: true })),
+      field("Days to keep", input("days", { type: "number", min: 1, max: 3660, value: 14, required: true })),
     ];
     ask("Schedule snapshots", h(".fields", fields), "Save", ({ frequency, hour, days }) => {
       const day = ["weekly", "monthly"].includes(frequency) ? 1 : undefined;
