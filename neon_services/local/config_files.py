@@ -16,6 +16,7 @@ _ESCAPED = {"b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t"}
 _DEPTH_MAX = 10
 #: The lines that scripts expect to find and replace. An endpoint has values of its own, so these count only once changed.
 _AS_INITDB_WRITES = {"max_connections": "100", "shared_buffers": "128MB", "max_wal_size": "1GB", "min_wal_size": "80MB"}
+_AS_INITDB_WRITES["timezone"] = "Etc/UTC"
 _RULES = "local all all trust\nhost all all all scram-sha-256\n"
 _OTHER_RULE = re.compile(r"host\w* (replication .*|all all (127\.0\.0\.1/32|::1/128) \S+)")
 _PASSWORD_RULE = re.compile(r"local .*|host\w* +all +all +(all|0\.0\.0\.0/0|::0?/0) +(md5|password|scram-sha-256)")
@@ -43,14 +44,18 @@ def _escaped(value: str) -> str:
     return value.replace("\\", "\\\\").replace("'", "''").replace("\n", "\\n")
 
 
+def lines_of(settings: dict[str, str]) -> str:
+    return "".join(f"{name} = '{_escaped(value)}'\n" for name, value in settings.items())
+
+
 def create(directory: Path, sample: Path, locales: dict[str, str], given: dict[str, str]) -> None:
     """Write both files much as initdb would. ``sample`` is Postgres's postgresql.conf.sample."""
     text = sample.read_text() if sample.exists() else ""
     for name, value in (_AS_INITDB_WRITES | _of_locale(locales)).items():
-        line = f"{name} = {value}" if name in _AS_INITDB_WRITES else f"{name} = '{value}'"
+        line = f"{name} = {value}" if value[0].isdigit() else f"{name} = '{value}'"
         text, count = re.subn(rf"(?m)^#{name} = .*", line, text, count=1)
         text += f"{line}\n" * (not count)
-    text += "".join(f"{name} = '{_escaped(value)}'\n" for name, value in given.items())
+    text += lines_of(given)
     directory.mkdir(exist_ok=True)
     (directory / CONF).write_text(text)
     (directory / HBA).write_text(_RULES)
@@ -106,3 +111,6 @@ def check_rules(path: Path) -> None:
             )
         if rule.startswith("host all all ") and _PASSWORD_RULE.fullmatch(rule):
             return
+    raise ConfigError(
+        f"{path} would refuse some clients, which is not supported: add the rule 'host all all all scram-sha-256'"
+    )

@@ -15,13 +15,14 @@ from urllib.parse import quote
 
 import msgspec
 
-from neon_services.ground.errors import ConfigError, NeonError
+from neon_services.ground.errors import ConfigError
 from neon_services.ground.tls import ServerTls
 from neon_services.local import config_files, services
 from neon_services.local.control_plane import ControlPlane
-from neon_services.local.init_scripts import PSQL, has_scripts, run_scripts
+from neon_services.local.init_scripts import has_scripts, run_scripts
 from neon_services.local.postgres_env import DEFAULT_LOCALE, PostgresEnv
 from neon_services.local.processes import POSTGRES, write_private
+from neon_services.local.script_access import open_to_scripts, run_sql
 
 RECORD = "default-project.json"
 _NEVER = -1
@@ -177,9 +178,11 @@ class DefaultProject:
         _set_locale(wanted, environment)
         print(f"{READY} of the initial scripts")
         if wanted.scripts is not None and has_scripts(wanted.scripts):
-            of_scripts = environment | {"PGHOST": _trust_socket(environment), "PGDATA": str(self._pgdata)}
-            del of_scripts["PGDATABASE"]  # psql's default is the database with the role's name
-            run_scripts(wanted.scripts, of_scripts | {name: os.environ[name] for name in ("PGDATABASE",) if name in os.environ})
+            with open_to_scripts(environment, self._pgdata, wanted.of_command) as sockets:
+                of_scripts = environment | {"PGHOST": sockets, "PGDATA": str(self._pgdata)}
+                del of_scripts["PGDATABASE"]  # psql's default is the database with the role's name
+                of_user = {name: os.environ[name] for name in ("PGDATABASE",) if name in os.environ}
+                run_scripts(wanted.scripts, of_scripts | of_user)
             # This applies what the scripts have set, and ends the trust.
             self._control.call("POST", f"/projects/{project}/endpoints/{endpoint}/suspend")
             if (settings := self._settings(wanted)) != self.record.endpoint_settings:
@@ -228,23 +231,7 @@ def _set_locale(wanted: PostgresEnv, environment: dict[str, str]) -> None:
     """
     collate, ctype = wanted.locales["collate"], wanted.locales["ctype"]
     if {collate, ctype} != {DEFAULT_LOCALE}:
-        _run_sql(_SET_LOCALE, environment, collate=collate, ctype=ctype)
-
-
-def _trust_socket(environment: dict[str, str]) -> str:
-    """Let scripts log in as any role until the compute stops, and return the socket's directory. No other user can enter it."""
-    rules, directory = _run_sql("SHOW hba_file; SHOW unix_socket_directories;", environment).splitlines()
-    Path(rules).write_text(f"local all all trust\n{Path(rules).read_text()}")
-    _run_sql("SELECT pg_reload_conf();", environment)
-    return directory
-
-
-def _run_sql(script: str, environment: dict[str, str], **variables: str) -> str:
-    command = [*PSQL, "--quiet", "--no-align", "--tuples-only", *(f"--set={name}={value}" for name, value in variables.items())]
-    done = subprocess.run(command, input=script, env=environment, text=True, capture_output=True, check=False)
-    if done.returncode:
-        raise NeonError(f"cannot prepare the new database: {done.stderr.strip()}")
-    return done.stdout
+        run_sql(_SET_LOCALE, environment, collate=collate, ctype=ctype)
 
 
 def _script_environment(wanted: PostgresEnv, port: int) -> dict[str, str]:

@@ -28,6 +28,7 @@ _INITDB_OPTIONS = [
 ]
 _INITDB_ADVICE = "Remove it, and use CREATE DATABASE in an initial script"
 _OF_CERTIFICATE = {"ssl_key_file": "server.key", "ssl_cert_file": "server.crt"}
+OF_TLS = ("ssl", *_OF_CERTIFICATE)
 _PASSWORD_METHODS = ("", "md5", "password", "scram-sha-256")
 DEFAULT_LOCALE = "C.UTF-8"
 
@@ -58,7 +59,7 @@ class PostgresEnv:
         if of_files.get("port", str(self.port or 5432)) != str(self.port or 5432) and "port" not in self.of_command:
             raise ConfigError("postgresql.conf cannot choose the port: set PGPORT instead")
         patterns = _WITHOUT_EFFECT.split()
-        settings = {name: value for name, value in settings.items() if name not in ("port", "ssl", *_OF_CERTIFICATE)}
+        settings = {name: value for name, value in settings.items() if name not in ("port", *OF_TLS)}
         ignored = [name for name, value in settings.items() if any(fnmatchcase(f"{name}={value.lower()}", p) for p in patterns)]
         settings = {name: value for name, value in settings.items() if name not in ignored}
         libraries = re.findall(r"[^\s,'\"]+", settings.pop("shared_preload_libraries", ""))

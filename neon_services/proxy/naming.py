@@ -131,9 +131,10 @@ def read_startup(packet: bytes) -> Startup:
     given = parameters.get(b"options", b"")
     options = read_options(given)
     kept = {name: value for name, value in parameters.items() if not _NOT_FOR_POSTGRES.fullmatch(name)}
-    database, mark, branch = parameters.get(b"database", b"").partition(b"," + _BRANCH)
-    if mark and options.branch is None:  # for a driver that cannot send options
-        kept[b"database"], options = database, replace(options, branch=branch.decode("utf-8", "replace"))
+    # This is for drivers that cannot send options. The database's name would not do, because clients reconnect to others.
+    role, mark, branch = parameters.get(b"user", b"").partition(b"." + _BRANCH)
+    if mark and options.branch is None:
+        kept[b"user"], options = role, replace(options, branch=branch.decode("utf-8", "replace"))
     if options.for_postgres != given:
         kept[b"options"] = options.for_postgres
         if not options.for_postgres:

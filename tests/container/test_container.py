@@ -118,7 +118,7 @@ def test_the_plugin_and_the_console_work_on_other_ports_and_from_another_contain
     beside = ("run", "--rm", "--network=application", "neon-local")
     assert podman(*beside, "psql", "postgresql://postgres:secret@db/postgres", "-Atc", "show work_mem") == "7MB\n"
     refused = podman(*beside, "psql", "postgresql://postgres:endpoint%3Dep-a-1%3Bsecret@db/postgres", status=2)
-    assert "password authentication failed" in refused and "append ,branch=NAME" in refused
+    assert "password authentication failed" in refused and "ROLE.branch=NAME" in refused
     log_in = f"""
 import json, urllib.request as web
 browser = web.build_opener(web.HTTPCookieProcessor())
@@ -157,8 +157,8 @@ def test_the_undo_and_the_connection_strings_of_the_api_work_inside(shell, tmp_p
         "        print((await session.exec_driver_sql(\"select current_setting('neon.branch_id')\")).scalar())\n"
         "asyncio.run(main())\n"
     )
-    of_asyncpg = URL.replace("postgresql", "postgresql+asyncpg")
-    assert shell.run(f"python without_options.py {of_asyncpg},branch=dev").strip() == made["branch"]["id"]
+    of_asyncpg = URL.replace("postgresql://postgres", "postgresql+asyncpg://postgres.branch=dev")
+    assert shell.run(f"python without_options.py {of_asyncpg}").strip() == made["branch"]["id"]
     assert "(PostgreSQL) 17" in podman("run", "--rm", "neon-local", "--version")
 
 

@@ -62,7 +62,7 @@ log = logging.getLogger(__name__)
 _TLS_HANDSHAKE = 22  # the first byte of a client that begins with TLS at once
 # SCRAM hides the password, so the proxy cannot see whether it has the prefix that clusters without a default project read.
 _DEFAULT_BRANCH_HINT = (
-    "A password cannot name an endpoint here. Use the option branch=NAME, or append ,branch=NAME to the database."
+    "If the password begins with endpoint=, use the option branch=NAME instead, or the role ROLE.branch=NAME."
 )
 
 

@@ -16,6 +16,7 @@ from urllib.parse import quote
 import psycopg
 import pytest
 
+from neon_services.local.certificates import Authority
 from neon_services.local.init_scripts import run_scripts
 from neon_services.local.processes import SCRIPTS, find_marked
 from neon_services.local.services import http
@@ -84,7 +85,8 @@ def test_a_plain_connection_string_reaches_main_and_a_name_reaches_its_branch(lo
     assert made["connection_uris"][0]["connection_parameters"]["password"] == PASSWORD
     branch = connect_string(port, "app", "app", "branch=fix\\ ä\\\\1 -c work_mem=7MB")
     execute(branch, "update t set n = 2")
-    assert execute(connect_string(port, "app", quote("app,branch=fix ä\\1")), "table t") == [(2,)]
+    by_role = connect_string(port, quote("app.branch=fix ä\\1"), "postgres")
+    assert subprocess.check_output(["psql", "-XqAt", by_role, "-c", "\\connect app", "-c", "table t"], text=True) == "2\n"
     assert execute(branch, "select n, current_setting('work_mem') from t") == [(2, "7MB")]
     for url, expected in ((main, "1"), (branch, "2")):
         request = urllib.request.Request(f"{web_of(local)}/sql", b'{"query": "table t"}', {"Neon-Connection-String": url})
@@ -146,6 +148,26 @@ def test_scripts_log_in_as_any_role_and_their_settings_apply(local, port):
     assert execute(url, "select from pg_hba_file_rules where auth_method = 'trust'") == []
     execute(url, "do $$ begin raise warning 'it is in the output'; end $$")
     wait_until(lambda: "WARNING:  it is in the output" in local.text, "the log of Postgres")
+
+
+def test_what_scripts_change_in_the_servers_own_files_ranks_as_on_stock_postgres(local, port):
+    (files := local.data.parent / "tls").mkdir()
+    (authority := Authority(files)).install(files)
+    (script := local.data.parent / "initdb/1.sh").write_text(
+        """sed -i '1i host all r all reject' $(psql -Atc 'show hba_file')"""
+    )
+    local.argv += ["-c", "default_transaction_read_only=on"]
+    assert "'host all r all reject' is not supported" in refusal(local.argv)
+    altered = {"max_connections": 50, "ssl": "on", "ssl_cert_file": files / "server.crt", "ssl_key_file": files / "server.key"}
+    script.write_text(
+        "".join(f"psql -c \"alter system set {name} = '{value}'\"\n" for name, value in altered.items())
+        + "echo random_page_cost=1.3 >>$(psql -Atc 'show config_file')\n"
+        + "sed -i \"s|^timezone = .*|timezone = 'Asia/Tokyo'|\" $PGDATA/postgresql.conf"
+    )
+    local.start()
+    url = f"{connect_string(port)}&sslmode=verify-full&sslrootcert={authority.ca_file}"
+    shown = [execute(url, f"show {name}")[0][0] for name in ("max_connections", "random_page_cost", "timezone")]
+    assert shown == ["200", "1.3", "Asia/Tokyo"]
 
 
 _SCRIPTS = {

@@ -128,6 +128,9 @@ def test_an_access_rule_that_would_decide_something_is_refused(tmp_path):
         path.write_text(f"{rule}\nhost all all all scram-sha-256\n")
         with pytest.raises(ConfigError, match=rule):
             check_rules(path)
+    path.write_text("hostssl all all all md5\n")
+    with pytest.raises(ConfigError, match="would refuse some clients"):
+        check_rules(path)
 
 
 def test_a_truncated_archive_is_not_run(tmp_path, capfd):

@@ -61,9 +61,9 @@ def test_our_words_are_taken_out_of_options(
     assert struct.unpack("!i", startup.packet[:4])[0] == len(startup.packet)
 
 
-def test_the_name_of_a_database_can_select_a_branch() -> None:
-    startup = read_startup(startup_message({"user": "u", "database": "app,branch=fix,1"}))
-    assert (startup.options.branch, read_startup(startup.packet).parameters[b"database"]) == ("fix,1", b"app")
+def test_the_name_of_a_role_can_select_a_branch() -> None:
+    startup = read_startup(startup_message({"user": "u.1.branch=fix.1", "database": "app"}))
+    assert (startup.options.branch, read_startup(startup.packet).parameters[b"user"]) == ("fix.1", b"u.1")
 
 
 def test_a_packet_without_words_for_us_stays_as_it_is() -> None:
