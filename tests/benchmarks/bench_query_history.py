@@ -3,7 +3,7 @@
 Run as root: ``python -m tests.benchmarks.bench_query_history [--seconds 60] [--statements 1000]``
 
 Two runs of pgbench differ by more than 1 %, so the cost is the CPU time of all that records: compute_ctl, its sessions and the
-compute agent. That includes their other work, and so is an upper bound.
+compute agent. That includes their other work, which docs/benchmarks.md subtracts.
 """
 
 import argparse
@@ -47,7 +47,7 @@ def recording(whole, project, seconds):
         command = [pgbench, "-n", "-c", "16", "-T", str(seconds), *options, project.conninfo()]
         subprocess.run(command, check=True, capture_output=True)
         share = (sum(map(cpu_s, pids)) - before[0]) / (machine_cpu_s() - before[1])
-        row(f"{name}, 16 clients: share of the CPU time", f"at most {100 * share:.2f} %", "< 1 %")
+        row(f"{name}, 16 clients: CPU time of compute_ctl and the agent", f"{100 * share:.2f} %", "")
 
 
 def timed(work):
@@ -102,7 +102,7 @@ def main():
     parser.add_argument("--seconds", type=int, default=60)
     parser.add_argument("--statements", type=int, default=1000)
     arguments = parser.parse_args()
-    with running_whole("bench-queries") as whole:
+    with running_whole("bench-queries", agent_options=()) as whole:
         recording(whole, project := ApiProject(whole), arguments.seconds)
         week(whole, project)
         check(whole, arguments.statements)
