@@ -31,7 +31,7 @@ def fill(tab, fields):
 def confirm(tab, button):
     """Returns the statement, after checking that the preview is what the browser sent."""
     shown = tab.dialog.locator("pre").text_content()
-    with tab.page.expect_request("**/sql") as sent:
+    with tab.page.expect_request(lambda request: request.url.endswith("/sql") and "query" in request.post_data_json) as sent:
         tab.submit(button)
     assert sent.value.post_data_json["query"] == shown
     return shown

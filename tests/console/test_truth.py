@@ -65,6 +65,10 @@ def test_the_times_of_a_plan_add_up_in_the_format_of_each_major(tab, project, la
     tab.page.evaluate(draw, explained)
     assert list(shares(tab).values()) == [2, 20, 5, 35]
     expect(tab.main).to_contain_text("Execution Time: 100 msSteps: 62 msJIT compilation: 30 msOutside the steps: 8 ms")
+    tab.page.evaluate(draw, explained | {"Plan": step("Result", 28), "Execution Time": 40})
+    expect(tab.main).to_contain_text(
+        re.compile("Execution Time: 40 msSteps: 0 m?sJIT compilation: 30 msOutside the steps: 10 ms")
+    )
 
 
 def test_analyze_names_the_line_and_calls_no_valid_statement_wrong(tab, project):

@@ -83,8 +83,11 @@ function settle({ JIT: jit, "Execution Time": whole }, nodes) {
   for (const node of nodes) for (const child of node.children) if (isInitPlan(child.plan)) subtract(node, child);
   // The code is compiled within the first step that runs some of it.
   const compiling = jit?.Timing ? jit.Timing.Inlining + jit.Timing.Optimization + jit.Timing.Emission : 0;
-  const first = nodes.find(({ plan, own }) => Math.min(own, plan["Actual Startup Time"] * plan["Actual Loops"]) >= compiling);
-  if (first) first.own -= compiling;
+  const startup = (/** @type {Measured} */ { plan, own }) => Math.min(own, plan["Actual Startup Time"] * plan["Actual Loops"]);
+  // A part of it can happen before any step, and so no step may have enough time. Parallel workers' times are added up.
+  const slowest = !nodes.some(({ plan }) => plan["Workers Launched"]) && [...nodes].sort((a, b) => startup(b) - startup(a))[0];
+  const first = nodes.find((node) => startup(node) >= compiling) ?? slowest;
+  if (first) first.own -= Math.min(compiling, startup(first));
   const steps = nodes.reduce((sum, node) => sum + node.own, 0);
   return [
     ["Execution Time", whole],
