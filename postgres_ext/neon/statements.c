@@ -21,6 +21,7 @@
 #include "utils/tuplestore.h"
 
 #define TEXT_BYTES (32 << 10)	/* as protocols/query_history.py has it */
+#define UNSET "unset"
 
 /* The columns of version 1.10, which every later major keeps. */
 enum
@@ -94,8 +95,11 @@ show_statements(void)
 	TupleTableSlot *row;
 	StringInfoData out;
 
-	/* Owners may read all settings, but not all texts. */
-	if (!IsTransactionState() || !superuser())
+	/*
+	 * Owners may read all settings, but not all texts.  In Postgres 15, each
+	 * scan of pg_settings comes here, also where the library is not loaded.
+	 */
+	if (strcmp(wanted, UNSET) == 0 || !IsTransactionState() || !superuser())
 		return "";
 	rows = read_entries(wanted[0] != '\0');
 	row = MakeSingleTupleTableSlot(rows.setDesc, &TTSOpsMinimalTuple);
@@ -116,6 +120,6 @@ show_statements(void)
 void
 neon_define_statements(void)
 {
-	DefineCustomStringVariable("neon.statements", "Reads the entries of pg_stat_statements for the query history.", NULL, &wanted, "",
+	DefineCustomStringVariable("neon.statements", "Reads the entries of pg_stat_statements for the query history.", NULL, &wanted, UNSET,
 							   PGC_SUSET, GUC_SUPERUSER_ONLY | GUC_NO_SHOW_ALL | GUC_DISALLOW_IN_FILE, NULL, NULL, show_statements);
 }
