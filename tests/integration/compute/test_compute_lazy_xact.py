@@ -14,7 +14,7 @@ from neon_services.ground.ids import TimelineId
 from neon_services.local import services
 from neon_services.local.processes import give_to_services
 from tests.harness.waiting import wait_until
-from tests.support.cluster import Cluster, Compute, running_cluster
+from tests.support.cluster import Cluster, Compute, installed_major, running_cluster
 from tests.support.compute_fixture import run, running_stock
 from tests.support.pageserver_support import put
 
@@ -153,7 +153,11 @@ def test_old_multixacts_and_commit_timestamps_are_those_that_the_server_wrote(im
     written = compute.query(READ_OTHERS)
     assert all(len(members) == 2 and time for _, members, time in written)
     restart(compute)
-    assert [absent(compute, slru) for slru in OTHER_SLRUS] == [{1, 2, 3} if compute.major >= 19 else {1}, set(range(5)), set()]
+    assert [absent(compute, slru) for slru in OTHER_SLRUS] == [
+        {1, 2, 3} if installed_major() >= 19 else {1},
+        set(range(5)),
+        set(),
+    ]
     compute.query("commit prepared 'oldest'")  # this writes a commit timestamp into the first segment
     restart(compute)
     assert absent(compute, "pg_commit_ts") == set(range(5))

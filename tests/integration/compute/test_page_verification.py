@@ -33,7 +33,7 @@ BUGS = {
     "ingest drops deletes": (dropping(0x10), "delete from t where id % 9 = 0", "byte"),
     "ingest drops the first record of a page": (dropping(0x80), "select", "broken history"),
     "ingest truncates a block too many": (
-        (f"{INGEST}records.py", "(main, truncate.blocks, lsn)", "(main, truncate.blocks - 1, lsn)"),
+        (f"{INGEST}records.py", "MAIN_FORK), cut.blocks, lsn)", "MAIN_FORK), cut.blocks - 1, lsn)"),
         "delete from t where id > 500; vacuum t",
         "beyond the end",
     ),
