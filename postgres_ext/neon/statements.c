@@ -21,7 +21,7 @@
 #include "utils/tuplestore.h"
 
 #define TEXT_BYTES (32 << 10)	/* as protocols/query_history.py has it */
-#define UNSET "unset"
+#define UNSET "UNSET"
 
 /* The columns of version 1.10, which every later major keeps. */
 enum
