@@ -274,7 +274,7 @@ async def test_wrong_parameters_are_refused_by_name(service: str, query: str) ->
 
 async def test_one_profile_at_a_time_unless_forced(service: str, api: DebugApi) -> None:
     first = asyncio.create_task(get(f"{service}/profile/cpu?seconds=60"))
-    async with asyncio.timeout(50):
+    async with asyncio.timeout(10):
         await eventually(lambda: api.profiling, "the profile to begin")
         status, content = await get(f"{service}/profile/cpu?seconds=1")
         assert (status, b"already running" in content) == (409, True)
@@ -282,7 +282,7 @@ async def test_one_profile_at_a_time_unless_forced(service: str, api: DebugApi) 
         assert status == 200
         status, content = await first
     assert status == 200, "who was ended gets what there was until then"
-    assert opened(content).duration_nanos < 50e9
+    assert opened(content).duration_nanos < 10e9
 
 
 async def test_the_heap_of_a_process_that_does_not_trace_it(service: str) -> None:
