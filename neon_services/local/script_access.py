@@ -1,4 +1,4 @@
-"""Open a new compute to the initial scripts, and keep what they change in its files, which its next start writes anew."""
+"""Open a new compute to the initial scripts, and keep what they change in its files, which its next start replaces."""
 
 import subprocess
 from collections.abc import Iterator
