@@ -44,16 +44,21 @@ def test_only_what_stock_postgres_does_better_is_a_difference() -> None:
 @pytest.mark.parametrize(
     ("order", "is_accepted"),
     [
-        ("aWCbcD", True),
-        ("WCabcD", True),
-        ("baWCcD", False),
-        ("aWCcD", False),
-        ("abcWCD", False),
-        ("abWCDc", False),
-        ("abCWcD", False),
+        ("aWxCbcRD", True),
+        ("WxCabcRD", True),
+        ("aWxbCcRD", True),  # after a notice of another session
+        ("abWxCRcD", True),  # after its step has gone on, and waits again
+        ("baWxCcRD", False),
+        ("aWxCcRD", False),
+        ("abcWxCRD", False),
+        ("abWxCRDc", False),
+        ("abWCxcRD", False),
+        ("abxCWcRD", False),
     ],
 )
 def test_only_the_notices_of_a_waiting_step_may_come_late(order, is_accepted):
-    lines = {name: f"s2: NOTICE:  {name}\n" for name in "abc"}
-    lines |= {"W": "step w:\n  delete\n <waiting ...>\n", "C": "step c: commit\n", "D": "step w: <... completed>\n"}
-    assert has_only_late_notices("".join(map(lines.get, "abWCcD")), "".join(map(lines.get, order))) == is_accepted
+    spec = 'session s1\nstep c { commit }\nstep "r"\t{ select }\n\nsession "s2"\nstep w{ delete }\n'
+    lines = {name: f"s2: NOTICE:  {name}\n" for name in "abc"} | {"x": "s1: NOTICE:  x\n"}
+    lines |= {"W": "step w:\n  delete\n <waiting ...>\n", "D": "step w: <... completed>\n"}
+    lines |= {"C": "step c: commit\n", "R": "step r: select\n"}
+    assert has_only_late_notices(spec, "".join(map(lines.get, "abWxCcRD")), "".join(map(lines.get, order))) == is_accepted

@@ -40,6 +40,7 @@ FORCED = {
     "resume": {"neon.debug_always_resume": "on"},
 }
 _FORCED_MIN = 100
+_EXCERPT_LINES = 40
 
 
 def run(*, evicting: bool = False, forced: str = "") -> list[str]:
@@ -111,9 +112,16 @@ def compare(suite: str, tests: Path, results: Path, stock: Server, compute: Serv
     expected = (allowed(suite, stock.major) | allowed(f"{suite}-{forced}", stock.major)) & ours.keys()
     diffs = results / f"{suite}-compute/regression.diffs"
     return [
-        *(f"{suite}/{name} fails on the compute only: {diffs}" for name in found if name not in expected),
+        *(f"{suite}/{name} fails on the compute only: {excerpt(diffs, name)}" for name in found if name not in expected),
         *(f"{suite}/{name} passes on the compute: take it out of allowed.toml" for name in expected if name not in found),
     ]
+
+
+def excerpt(diffs: Path, name: str) -> str:
+    """Return the path and the beginning of one test's differences, because CI keeps only what is printed."""
+    tests = re.split(r"(?m)^(?=diff )", diffs.read_text(errors="replace"))
+    own = "".join(test for test in tests if test.partition("\n")[0].endswith(f"/{name}.out"))
+    return "\n".join([str(diffs), *own.splitlines()[3:_EXCERPT_LINES]])
 
 
 def lose_the_disk(project: Keeping, endpoint: Server, results: Path) -> list[str]:

@@ -45,27 +45,46 @@ def differences(stock: dict[str, Outcome], compute: dict[str, Outcome]) -> list[
     return [name for name, ours in compute.items() if not ours.passed and ours != stock[name]]
 
 
-def has_only_late_notices(expected: str, output: str) -> bool:
-    """Whether an isolation test's output is the expected one, except that notices of a waiting step come later.
+def has_only_late_notices(spec: str, expected: str, output: str) -> bool:
+    """Whether an isolation test's output is the expected one, except that notices come later while their step still waits.
 
-    The tester reads its socket once before it reports that a step waits. With TLS, that read returns only one notice.
+    The tester reads a session's socket once before it concludes that its step waits. With TLS, that read returns only one
+    notice, on stock Postgres too. The others then follow the steps and notices of other sessions.
     """
     (steps, due), (our_steps, found) = _split_notices(expected), _split_notices(output)
     if steps != our_steps or [text for _, text in due] != [text for _, text in found]:
         return False
-    late = [(place, ours) for (place, _), (ours, _) in zip(due, found, strict=True) if place != ours]
-    return all(ours > place and _WAITING_STEP.match(steps, place) for place, ours in late)
+    sessions = _sessions_of_steps(spec)
+
+    def ends_a_step(session: str, text: str) -> bool:
+        reported = re.finditer(r"(?m)^step (\S+):", text)
+        return any(sessions[step[1]] == session and not _WAITING_STEP.match(text, step.start()) for step in reported)
+
+    return all(
+        ours >= place and not ends_a_step(notice.partition(":")[0], steps[place:ours])
+        for (place, notice), (ours, _) in zip(due, found, strict=True)
+    )
+
+
+def _sessions_of_steps(spec: str) -> dict[str, str]:
+    sessions, session = {}, ""
+    for keyword, name in re.findall(r'(?m)^\s*(session|step)\s+"?([^\s"{]+)', spec):
+        if keyword == "session":
+            session = name
+        else:
+            sessions[name] = session
+    return sessions
 
 
 def _split_notices(text: str) -> tuple[str, list[tuple[int, str]]]:
-    """Return the text without notices, and each notice with its place in that text."""
+    """Return the text without notices, and the notices, session by session, with their places in that text."""
     rest, notices = "", []
     for line in text.splitlines(keepends=True):
         if re.match(r"\w+: NOTICE: ", line):
             notices.append((len(rest), line))
         else:
             rest += line
-    return rest, notices
+    return rest, sorted(notices, key=lambda notice: notice[1].partition(":")[0])
 
 
 def allowed(suite: str, major: int) -> dict[str, str]:

@@ -85,7 +85,7 @@ class Server:
             output = "" if passed[name] else (outputs / f"{name}.out").read_text(errors="replace")
             if output and suite == "isolation":
                 expected = (tests / suite / f"expected/{name}.out").read_text(errors="replace")
-                if has_only_late_notices(expected, output):
+                if has_only_late_notices((tests / suite / f"specs/{name}.spec").read_text(), expected, output):
                     return Outcome(True, "")
             return Outcome(passed[name], output)
 
