@@ -1,5 +1,6 @@
 """Which answers to ARP the keeper of the floating address takes for another machine's claim, on a real kernel."""
 
+import ctypes
 import os
 import runpy
 import subprocess
@@ -18,14 +19,19 @@ def ip(*commands):
     subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
 
+def enter(namespace):
+    """Debian 12's Python has no os.setns."""
+    assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+
+
 @contextmanager
 def inside(namespace):
     with open("/proc/thread-self/ns/net") as before, open(f"/run/netns/{namespace}") as entered:
-        os.setns(entered, os.CLONE_NEWNET)
+        enter(entered)
         try:
             yield
         finally:
-            os.setns(before, os.CLONE_NEWNET)
+            enter(before)
 
 
 @pytest.fixture

@@ -56,9 +56,9 @@ def test_allow_lists_and_the_log_see_each_client_in_its_own_family(front: Front,
 
 
 def test_a_client_that_has_used_up_its_rate_does_not_stop_the_other_family(front: Front) -> None:
-    with listening(front, "*", "--client-rps-limit", "1@30s") as proxy:
-        # The refusal comes before TLS, so libpq does not show its text.
-        with pytest.raises(psycopg.OperationalError, match="error response during SSL exchange"):
+    with listening(front, "*", "--client-rps-limit", "1@30s") as proxy, psycopg.connect(proxy.connstr(hostaddr=IPV6)):
+        # Only a client with a session is refused inside TLS, where libpq shows the text.
+        with pytest.raises(psycopg.OperationalError, match="Too many connections from this address"):
             for _ in range(200):
                 psycopg.connect(proxy.connstr(hostaddr=IPV6)).close()
         assert proxy.psql("select 1", hostaddr=IPV4) == "1"

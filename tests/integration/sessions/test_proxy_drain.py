@@ -10,6 +10,7 @@ import pytest
 from neon_services.local.services import wait_ready
 from neon_services.protocols.pgwire import query
 from tests.harness.waiting import wait_until
+from tests.support.failover_support import running_redundant
 from tests.support.kept_sessions import Keeping
 
 GOODBYE = [("E", "57P01"), ("", b"")]
@@ -97,14 +98,28 @@ def test_a_session_without_a_backend_is_closed(whole, project):
         assert session.answer() == GOODBYE
 
 
-def test_a_session_whose_tls_passes_through_gets_its_answer(whole):
-    project = Keeping(whole, "passed through", keep_sessions=False)
+@pytest.fixture
+def with_certificates():
+    """A cluster whose computes have a certificate, so that TLS passes through the proxy."""
+    with running_redundant("passed-through") as running:
+        tls = running.base / "tls"
+        for host in running.hosts.values():
+            host.kill()
+            host.process.argv += ["--tls-certificate", str(tls / "server.crt"), "--tls-key", str(tls / "server.key")]
+            host.start()
+        yield running
+
+
+@pytest.mark.parametrize(("cluster", "end"), [("whole", GOODBYE), ("with_certificates", [("", b"")])])
+def test_a_session_that_is_not_kept_gets_its_answer(request, cluster, end):
+    whole = request.getfixturevalue(cluster)
+    project = Keeping(whole, "not kept", keep_sessions=False)
     with restarted(whole, "120s") as proxy, project.connect() as session:
         session.send("select pg_sleep(4)")
         wait_until(lambda: project.sql(SLEEPING) == "1", "the statement")
         begin_drain(project, proxy)
         assert session.answer()[-1] == ("Z", b"I")
-        assert session.answer() == [("", b"")]
+        assert session.answer() == end
         assert proxy.popen.wait(60) == 0
 
 
