@@ -66,7 +66,7 @@ async def end_following(session: Session) -> None:
             await session.execute(statement)
     await execute(session, "DROP DATABASE IF EXISTS {} WITH (FORCE)", SCRATCH_DATABASE)
     async with session.transaction():
-        paused_on = dict.fromkeys(await held_jobs(session), "")
+        paused_on = {job: [""] for job in await held_jobs(session)}  # they were active on the source, which is no timeline
         await write_ledger(session, replace(await read_ledger(session), paused_on=paused_on))
         await hold_jobs(session, [])
         await execute(session, "DROP SUBSCRIPTION {}", SUBSCRIPTION)  # it ends the workers, so no trigger fires in one

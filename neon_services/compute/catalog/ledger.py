@@ -56,6 +56,7 @@ async def read_ledger(session: Session) -> Ledger:
 async def write_ledger(session: Session, ledger: Ledger) -> Ledger:
     """Store the ledger, in the caller's transaction if there is one."""
     text = msgspec.json.encode(ledger).decode()
+    msgspec.json.decode(text, type=Ledger)  # a branch with an unreadable ledger could never start again
     async with session.transaction():
         await session.execute(f"DELETE FROM {_ROW}")  # type: ignore[arg-type]
         await column(session, f"INSERT INTO pg_shdescription VALUES (1, {_CLASS}, %s) RETURNING objoid", text)

@@ -55,6 +55,7 @@ def test_a_physical_cutover_keeps_the_jobs_active(source, follow):
     assert not [text for text in warnings if "jobs" in text]
 
 
+@pytest.mark.quick
 def test_a_logical_cutover_starts_the_jobs_with_consent(source, follow):
     project = begin(follow, source, "logical")
     assert project.sql(ACTIVE_JOBS) == project.sql(ACTIVE_JOBS, branch=project.branch()) == []
