@@ -50,7 +50,7 @@ def test_a_throttled_first_copy_shows_progress_and_survives_a_restart(whole, sou
 def test_a_first_copy_goes_on_where_it_was(whole, sources, source, follow, way):
     """The source changes what is copied and what is not, while its connection breaks and the follower is killed."""
     if way != "archive":
-        source.sql(re.search(r"GRANT EXECUTE[^;]*", (REPOSITORY / "docs/use/follow.md").read_text())[0])
+        source.sql(re.search(r"GRANT.* pg_backup_start[^;]*", (REPOSITORY / "docs/use/follow.md").read_text())[0])
     source.sql("alter system set checkpoint_completion_target = 0", "select pg_reload_conf()")
     server = sources.standby(source) if "standby" in way else source
     project, failed_at = follow(server, waits=False, max_rate_mb=4), []

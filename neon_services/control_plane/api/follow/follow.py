@@ -358,10 +358,7 @@ class FollowWork:
                     raise Refused(423, f"a fresh copy is being made, because {report.outdated}")
         except NodeError as error:
             obstacle = f"the follower does not answer: {error.reason}"
-        if lost := (await self._judge(project_id, project))[0]:
-            if not wish.force:
-                raise Refused(422, lost)
-            warnings.append(f"the cutover was forced, although {lost}")
+        warnings += await self._check_final_losses(project_id, project, wish, "" if refusal else obstacle)
         if reason := refusal or obstacle:
             if not wish.force:
                 raise Refused(422 if refusal else 423, reason)
@@ -369,6 +366,19 @@ class FollowWork:
             warnings.insert(0, f"the cutover was forced, so {lacking} of the source are not here ({reason})")
         warnings += await self._check_final_jobs(project_id, project, wish)
         return await self._switch(project_id, project, follow, warnings, is_forced=bool(reason))
+
+    async def _check_final_losses(self, project_id: str, project: Project, wish: CutoverBody, obstacle: str) -> list[str]:
+        """Refuse a cutover that would lose something, unless it is forced. ``obstacle`` is what it still waits for."""
+        try:
+            lost, _ = await self._judge(project_id, project)
+        except NodeError as error:
+            if wish.force or not obstacle:
+                raise
+            # The source may be down already, so the client must go on waiting while the storage recovers.
+            raise Refused(423, f"{obstacle}; the storage does not answer: {error.reason}") from error
+        if lost and not wish.force:
+            raise Refused(422, lost)
+        return [f"the cutover was forced, although {lost}"] if lost else []
 
     async def _check_final_jobs(self, project_id: str, project: Project, wish: CutoverBody) -> list[str]:
         """Rehearse a physical cutover with pg_cron again: a client may skip the check, and jobs may change after it."""
