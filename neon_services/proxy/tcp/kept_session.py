@@ -160,7 +160,9 @@ class KeptSession:
             has_crashed = backend.compute.keeps_sessions and not library.kept_is_leaving(kept)
             is_idle = not library.kept_has_pending(kept)
             first, early = await self._wait(snapshot, detached_at, wakes=has_crashed) if is_idle else (b"", None)
-            if first == b"X" and early is None:
+            if first == b"X":  # the relay would not recognize the rest of this Terminate, and report a lost statement
+                if early is not None:
+                    early.channel.close()
                 ENDED_SESSIONS.labels("closed").inc()
                 return
             with self.cancelling.postponed(self.key):

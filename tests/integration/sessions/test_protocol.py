@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -110,3 +111,19 @@ def test_tls_records_are_no_larger_than_those_of_postgres(project):
         while sum(sizes) < 2_000_000:
             sizes.append(len(session.socket.recv(1 << 20)))  # OpenSSL returns one record
             assert 0 < sizes[-1] <= 8192
+
+
+def test_a_client_that_leaves_while_its_session_resumes_gets_no_error(project):
+    """node-postgres raises an error that follows its Terminate, and that ends the program."""
+
+    def leave(pause_s):
+        with project.connect() as session:
+            session.ask("set neon.debug_always_resume = on")
+            time.sleep(pause_s)  # so that some clients leave just as the new backend becomes ready
+            session.send(message(b"X"))
+            return session.answer()
+
+    choose = random.Random(seeds.current())
+    with ThreadPoolExecutor(10) as threads:
+        answers = list(threads.map(leave, [choose.uniform(0, 0.2) for _ in range(300)]))
+    assert [answer for answer in answers if answer != [("", b"")]] == []
