@@ -46,7 +46,8 @@ async def connect(login: Mapping[str, str], replication: str = "") -> AsyncItera
         raise SourceError(f"cannot connect to the source: {one_line(error)}. {advice}") from None
     try:
         if replication != "true":
-            await session.execute("SET search_path = pg_catalog, pg_temp")
+            # Compiling the query for collations takes seconds, and meanwhile CREATE DATABASE cannot copy template1.
+            await session.execute("SET search_path = pg_catalog, pg_temp; SET jit = off")
         yield session
     except psycopg.Error as error:
         raise SourceError(f"a command at the source failed: {one_line(error)}", error.sqlstate) from None

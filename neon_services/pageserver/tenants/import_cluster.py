@@ -140,7 +140,7 @@ def _recover(program: Path, data: Path, user: pwd.struct_passwd | None, checks: 
     if 'found = "has postgres"' not in _run_single_user(command, _MAKE_SUPERUSER, user):
         _run_single_user(command, "create database postgres\n", user)
     # With ssl, pg_hba_file_rules takes the lines for TLS as valid.
-    plain = [*command[:-1], "-cssl=on", "--"]
+    plain = [*command[:-1], "-cssl=on", "-cjit=off", "--"]
     if checks is not None and (refusal := checks.apply(data, lambda name, text: _run_single_user([*plain, name], text, user))):
         raise ImportRefused(refusal)
 

@@ -194,6 +194,15 @@ def test_a_large_copy_of_a_database_by_files_stops_it(sources, follow):
     assert project.notes() == ["first", "before"]
 
 
+def test_the_source_compiles_none_of_our_queries(sources, follow):
+    """That kept a session in template1 for longer than CREATE DATABASE waits."""
+    source = sources.primary(shared_preload_libraries="pg_stat_statements", jit="on")
+    source.sql("create extension pg_stat_statements")
+    follow(source)
+    compiled = "select distinct jit_functions from pg_stat_statements where query like '%pg_collation_actual_version%'"
+    assert source.sql(compiled) == [(0,)]
+
+
 def test_a_custom_resource_manager_stops_it(sources, follow):
     source, library = sources.primary(), sources.directory / "custom.so"
     headers = source.program("pg_config", "--includedir-server").stdout.strip()
