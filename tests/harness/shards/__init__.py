@@ -333,7 +333,8 @@ SHARDS = {
             *(Part(f"{mode}-19", f"{_ON_19} tests.oracles.suites --force {mode}") for mode in ("jit", "misses", "resume")),
             Part("evicting-19", f"{_ON_19} tests.oracles.suites --evicting"),
             Part("undo-19", f"{_ON_19} tests.oracles.differential.undo.histories --rounds 30"),
-            Part("backup-19", f"{_ON_19} pytest -q tests/integration/backup/test_backup.py {_IMPORTS}"),
+            # No earlier release knows Postgres 19, so none has made a backup of it.
+            Part("backup-19", f"{_ON_19} pytest -q -k 'not of_a_release' tests/integration/backup/test_backup.py {_IMPORTS}"),
             Part("features-19", "python -m tests.harness.majors 17,18,19 pytest -q tests/postgres_18 tests/postgres_19"),
         ],
     ),
