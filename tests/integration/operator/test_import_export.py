@@ -62,7 +62,8 @@ def old(whole):
     (etc / "pg_hba.conf").write_text(
         "local all,replication all trust\nhost all all 127.0.0.1/32 md5\nhost replication mover 127.0.0.1/32 md5\n"
     )
-    old.start(f"-c config_file={etc}/postgresql.conf -c {postgres_major(old.major).origins_setting}=20")
+    origins = postgres_major(old.major).origins_setting
+    old.start(f"-c config_file={etc}/postgresql.conf -c max_replication_slots=20 -c {origins}=20")
     try:
         roles = {"mover": "replication", "unlisted": "replication", "app": "", "neondb_owner": ""}
         sql(old, *(f"create role {name} login {more} password $${PASSWORD}$$" for name, more in roles.items()))
